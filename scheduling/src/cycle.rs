@@ -1,6 +1,6 @@
 //! What a planning cycle knows while it is under way.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use statemachine::selector::Selector;
@@ -13,9 +13,10 @@ use crate::cuts::{Cuts, Shelf};
 use crate::licenses::Licenses;
 use crate::line::Memory;
 use crate::machines::Machines;
-use crate::order::{Coming, Position};
+use crate::order::{Coming, Position, waiting_task};
 use crate::outcome::{PLACES_PER_COMMAND, Plan};
 use crate::owed::Owed;
+use crate::precedence::First;
 use crate::preempt::Open;
 use crate::prospects::Prospects;
 use crate::quota::Planned;
@@ -80,6 +81,10 @@ pub(crate) struct Cycle<'a> {
     pub promised: Planned,
     /// What the planned starts need of the tenants' limits.
     pub allowances: Allowances,
+    /// By tenant, the job for which room is kept within its guarantee; `None` = its first job that had no room gets none.
+    pub firsts: BTreeMap<TenantId, Option<First>>,
+    /// Machines that idle for a job which this cycle has not come to yet.
+    pub idling: Option<(JobId, VecDeque<NodeId>)>,
     pub licenses: Licenses,
     pub pools: BTreeMap<Pool, Tries<'a>>,
     pub prospects: Prospects,
@@ -197,6 +202,8 @@ impl<'a> Cycle<'a> {
             planned: Planned::default(),
             promised: Planned::default(),
             allowances: Allowances::default(),
+            firsts: BTreeMap::new(),
+            idling: limits.memory.idling.clone().filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
             licenses: Licenses::default(),
             pools: BTreeMap::new(),
             prospects: Prospects::default(),

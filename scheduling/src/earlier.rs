@@ -95,17 +95,18 @@ impl<'a> Earlier<'a> {
     }
 
     /// Names the tenant that goes before the job's own, if the first job in the order is that tenant's.
-    pub fn other_tenant(&self, state: &State, job: &Job) -> Option<String> {
+    pub fn other_tenant(&self, state: &State, memory: &Memory, job: &Job) -> Option<String> {
         if state.meta.settings.planning.order == OrderBy::Fifo {
             return None;
         }
-        let (_, first) = self.all().next()?;
+        let (id, first) = self.all().next()?;
         let own: Vec<TenantId> = state.tenant_chain(job.tenant).map(|(id, _)| id).collect();
         let (_, tenant) = state.tenant_chain(first.tenant).take_while(|(id, _)| !own.contains(id)).last()?;
         let of_first: Vec<TenantId> = state.tenant_chain(first.tenant).map(|(id, _)| id).collect();
         let rival = state.tenant_chain(job.tenant).take_while(|(id, _)| !of_first.contains(id)).last();
         let why = match rival {
             _ if is_within(state, first) && !is_within(state, job) => "it uses less than it is guaranteed",
+            _ if memory.is_promised(id) => "GPUs idle for its job already",
             Some((_, rival)) if uses_less_now(state, tenant, rival) => {
                 "for its weight it uses less now, which counts more than past use"
             }

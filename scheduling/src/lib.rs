@@ -31,6 +31,7 @@ pub mod outlook;
 mod owed;
 pub mod plan;
 pub mod points;
+mod precedence;
 pub mod predict;
 mod preempt;
 mod prospects;

@@ -3,7 +3,7 @@
 //! `default` goes by this ratio and by age alone.
 //!
 //! Users share: a user with many running jobs stands behind users with few. The next task of a running array stands
-//! behind the single jobs of all users who have about as much running, and arrays take turns by how much their users have.
+//! behind the single jobs of users with fewer than four; with other arrays and users it takes turns by how much each user has.
 //!
 //! While machines idle for a job with a planned start, no other job of its priority overtakes it: the machines would
 //! have idled in vain. A job without a time limit overtakes none that has a planned start: it may hold the machines for
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use statemachine::record::{Job, Versioned};
 use statemachine::settings::OrderBy;
 use statemachine::state::{Holders, Kin, QueueKey, Waiter};
-use statemachine::{JobId, State, TaskKey, TenantId, UserId};
+use statemachine::{JobId, NodeId, State, TaskKey, TenantId, UserId};
 
 use crate::quota::has_guarantees;
 
@@ -40,7 +40,7 @@ const SHORTEST_MS: u64 = 10_000;
 /// What a cycle tells the next one, so that the order does not turn against a job for which machines idle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// The jobs with planned starts.
+    /// The jobs with planned starts, and those for which room is kept within a guarantee.
     pub(crate) planned: BTreeSet<JobId>,
     /// Those of them whose start is known, without arrays: no job without a time limit should overtake them.
     pub(crate) told: BTreeSet<Waiter>,
@@ -48,6 +48,8 @@ pub struct Memory {
     /// keep a few GPUs of each machine busy, and the others idle in vain. Of a job that takes one GPU of each machine,
     /// four fifths must idle: on published logs, which have such machines, earlier protection costs more than it gains.
     pub(crate) firm: BTreeSet<JobId>,
+    /// The first of these, and its machines. Jobs that go before it take others, if others have room.
+    pub(crate) idling: Option<(JobId, VecDeque<NodeId>)>,
     /// What each user had running, if a start is planned on machines with several GPUs. When many jobs of a user end at
     /// once, the user's next ones would else count as those of a user with few, and take the machines before the job is
     /// firm: one small job holds up a whole machine.
@@ -70,6 +72,11 @@ impl Memory {
     /// The job's start is known, so that none without a time limit overtakes it.
     pub(crate) fn is_told(&self, job: JobId) -> bool {
         self.told.iter().any(|first| first.job == job)
+    }
+
+    /// Both hold, so that no other tenant's turn takes the job's machines either.
+    pub(crate) fn is_promised(&self, job: JobId) -> bool {
+        self.is_firm(job) && self.is_told(job)
     }
 
     /// What other replicas need of it.
@@ -131,6 +138,14 @@ impl Rank {
         }
     }
 
+    /// Beside a running array, the single jobs of a user with several running take turns with it as another array would.
+    fn beside_array(self, running: u32) -> Self {
+        match self.has > 0 {
+            true => Self { sweep: running.saturating_add(1), ..self },
+            false => self,
+        }
+    }
+
     /// The rank of a job for which machines idle.
     pub fn firm(self) -> Self {
         Self { late: false, ratio: self.ratio.min(Reverse(u64::MAX - 1)), ..self }
@@ -166,6 +181,8 @@ pub(crate) struct Line<'a> {
     told: BTreeSet<Waiter>,
     /// Jobs without a time limit stood behind the last one that was passed for its planned start alone.
     has_let_go: bool,
+    /// A running array waits at this level.
+    has_array: bool,
 }
 
 /// Jobs of one kin.
@@ -230,6 +247,7 @@ impl<'a> Line<'a> {
             memory,
             told: BTreeSet::new(),
             has_let_go: false,
+            has_array: false,
         };
         line.enter(skip);
         line
@@ -345,6 +363,7 @@ impl<'a> Line<'a> {
             OrderBy::Fair => {
                 let under_way = job.is_some_and(is_under_way) || again;
                 let rank = rank.beside(running.saturating_add(started), had, under_way);
+                let rank = if self.has_array { rank.beside_array(running.saturating_add(started)) } else { rank };
                 Rank { held: rank.ratio.0 < u64::MAX && self.is_held(waiter), ..rank }
             }
             OrderBy::Fifo => rank,
@@ -420,6 +439,7 @@ impl<'a> Line<'a> {
     fn find_heads(&mut self, skip: &BTreeSet<QueueKey>) {
         let (state, level) = (self.state, self.passed.level);
         self.told = self.told_here(skip);
+        self.has_array = false;
         let mut guess: Option<(UserId, u64, u64)> = None;
         let mut rest = state.index.kins.range(Waiter::first_of(level)..);
         let mut next = rest.next().copied();
@@ -445,6 +465,12 @@ impl<'a> Line<'a> {
                 rest = state.index.kins.range((Bound::Excluded(Waiter::last_of(waiter.kin)), Bound::Unbounded));
                 next = rest.next().copied();
             }
+        }
+        let heads = || self.heads.iter().map(|(_, kin)| *kin);
+        if heads().any(|kin| self.kin[kin].job.is_some_and(is_under_way)) {
+            let heads: Vec<usize> = heads().collect();
+            self.has_array = true;
+            heads.into_iter().for_each(|kin| self.rank_again(kin));
         }
     }
 

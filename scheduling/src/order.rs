@@ -1,7 +1,7 @@
 //! The order in which waiting tasks are examined. `plan` decides whether they start.
 //!
-//! Between the children of one tenant: those within their guarantee go first, then those with the lowest dominant share
-//! by weight (DRF, Ghodsi 2011, in a tree), then those whose first task is the oldest. A tenant's own tasks count as
+//! Between the children of one tenant: those within their guarantee go first, then one for whose first task GPUs idle,
+//! then those with the lowest dominant share by weight (DRF, Ghodsi 2011, in a tree), then those whose first task is the oldest. A tenant's own tasks count as
 //! one more child of weight 1. Inside a tenant: priority, `nice`, response ratio (`line`). The policy `fifo` ignores
 //! tenants and ratios: priority, `nice`, place in the queue.
 //!
@@ -109,6 +109,8 @@ enum Guarantee {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Rank {
     guarantee: Guarantee,
+    /// False if GPUs idle for the first task, whose start is known: the turn stays with it.
+    can_wait: bool,
     /// In `WHOLE`ths, divided by the weight.
     share: u64,
     /// Place of the first task in the queue.
@@ -274,10 +276,15 @@ impl<'a> Order<'a> {
         let Some(standing) = self.places.get_mut(&place) else { return };
         let ranked = first.map(|(guarantee, key)| {
             let rank = match order {
-                OrderBy::Fair => Rank { guarantee, share: standing.share, seq: key.seq },
+                OrderBy::Fair => Rank {
+                    guarantee,
+                    can_wait: !self.memory.is_promised(key.task.job),
+                    share: standing.share,
+                    seq: key.seq,
+                },
                 OrderBy::Fifo => {
                     let share = urgency(self.state, key, aged);
-                    Rank { guarantee: Guarantee::Beyond, share, seq: key.seq }
+                    Rank { guarantee: Guarantee::Beyond, can_wait: true, share, seq: key.seq }
                 }
             };
             (rank, key)

@@ -17,6 +17,9 @@ pub(crate) const PLACES_PER_COMMAND: usize = 4_096;
 /// Most bytes of one `Plan` command: an entry of the log holds 128 KiB.
 const BYTES_PER_COMMAND: usize = 120 << 10;
 
+/// Most machines of a planned start that the next cycle spares: each placement looks at all of them.
+const IDLING: usize = 64;
+
 /// The outcome of one cycle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
@@ -29,6 +32,8 @@ pub struct Plan {
     pub reasons: Vec<(TaskKey, Arc<Reason>)>,
     /// The starts to come for which machines are kept, in the order of the queue.
     pub planned_starts: Vec<PlannedStart>,
+    /// The jobs for which room is kept within their tenant's guarantee.
+    pub firsts: Vec<JobId>,
     /// Which running jobs end for which tasks.
     pub preempts: Vec<command::Preempt>,
     /// Cluster time from which the next running job may be ended for a waiting task.
@@ -65,7 +70,7 @@ impl Plan {
 
     /// What the next cycle has to know of this one, which planned `state`.
     pub fn memory(&self, state: &State) -> Arc<Memory> {
-        if self.planned_starts.is_empty() {
+        if self.planned_starts.is_empty() && self.firsts.is_empty() {
             return Arc::default();
         }
         let idle_on = |part: &PlacePart| {
@@ -80,7 +85,10 @@ impl Plan {
             if is_told { idle > 0 } else { needed > 0 && idle * 5 >= needed * 4 }
         };
         let firm = self.planned_starts.iter().filter(is_firm).map(|start| start.task.job).collect();
-        let planned = self.planned_starts.iter().map(|start| start.task.job).collect();
+        let planned =
+            self.planned_starts.iter().map(|start| start.task.job).chain(self.firsts.iter().copied()).collect();
+        let machines = |start: &PlannedStart| start.parts.iter().map(|part| part.node).take(IDLING).collect();
+        let idling = self.planned_starts.iter().find(is_firm).map(|start| (start.task.job, machines(start)));
         let is_array = |job: JobId| state.jobs.get(&job).is_some_and(|job| job.value.array().is_some());
         let known = self.planned_starts.iter().filter(|start| start.known_start_ms().is_some()).map(|start| start.task);
         let told = known.filter(|task| !state.claims.contains(task) && !is_array(task.job));
@@ -88,7 +96,7 @@ impl Plan {
         let mut parts = self.planned_starts.iter().flat_map(|start| &start.parts);
         let on_several = parts.any(|part| part.gpu_order.len() > 1);
         let holders = if on_several { state.index.holders.clone() } else { Holders::default() };
-        Arc::new(Memory { planned, told, firm, holders, endless_last: false })
+        Arc::new(Memory { planned, told, firm, idling, holders, endless_last: false })
     }
 
     /// The placements as commands that `apply` accepts, in order.

@@ -8,7 +8,8 @@
 //! without a time limit, until the job has aged (`is_kept`). None counts on GPUs that other tenants go on to use within
 //! their guarantees (`owed`). A job without a time limit does not go before one of its tenant and priority that has a
 //! planned start (`line`): that start would be unknown from then on. Under a tenant's limit the same holds: what comes free
-//! is kept for the first job that the limit holds back (`allowance`), and so are licenses (`licenses`).
+//! is kept for the first job that the limit holds back (`allowance`), and so are licenses (`licenses`) and room within a
+//! guarantee (`precedence`).
 //!
 //! An operator's reservation keeps its machines for its own jobs (`windows`). Other jobs start there only if they end
 //! before it begins, and a job that names it runs only there, in its time.
@@ -26,6 +27,7 @@ use statemachine::fit;
 use statemachine::preemption::ARRAY_CLAIMS;
 use statemachine::record::{Claim, Job, Task};
 use statemachine::selector::Selector;
+use statemachine::settings::OrderBy;
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::state::QueueKey;
 use statemachine::{GpuTypeId, NodeId, State, TaskKey, Token};
@@ -42,6 +44,7 @@ use crate::line::has_endless_below;
 use crate::order::{Known, Order, waiting_task};
 pub use crate::outcome::{Plan, PlannedStart};
 use crate::owed::{Owed, is_owed};
+use crate::precedence::{self, First};
 use crate::preempt::{self, Before, Open};
 use crate::reason::{Reason, is_never};
 use crate::seats::{Seats, is_seatless_still};
@@ -134,6 +137,7 @@ impl<'a> Cycle<'a> {
     fn look_at(&mut self, task: TaskKey, job: &'a Job) -> Option<Amounts> {
         let state = self.machines.state;
         let (tenant, spec) = (job.tenant, &job.spec);
+        self.idling.take_if(|(first, _)| *first == task.job);
         let claimant = self.claimant(task)?;
         self.machines.look_for(spec);
         let known = (state, &mut self.cache.cutting, &mut self.cache.fleet);
@@ -155,6 +159,14 @@ impl<'a> Cycle<'a> {
         }
         let (_, end) = self.machines.length_of(spec);
         let until_ms = self.machines.room_until(spec);
+        if let Some(First { job: first, within_ms }) = self.first_before(job, shape) {
+            let in_ms = within_ms.saturating_sub(state.meta.clock_ms);
+            let needs = needs_of(state, shape, self.cache.fleet.allowed(shape));
+            let reason =
+                Reason::Reserved { needs, job: first, starts_in_ms: Some(in_ms), fits_ms: None, may_end: false };
+            self.plan.reasons.push((task, Arc::new(reason)));
+            return None;
+        }
         let bar = self.machines.bar(until_ms);
         // What a planned start needs of the tenant's limit, not what is used now, keeps it from starting.
         let mut leaves_too_little = false;
@@ -200,8 +212,8 @@ impl<'a> Cycle<'a> {
                 let reason = match making {
                     Some(made) => Arc::new(made),
                     None => {
-                        if reason.ends_with_time() && self.may_plan_start(job, shape) {
-                            self.plan_start(task, job, shape);
+                        if reason.ends_with_time() {
+                            self.keep_start_or_room(task, job, shape);
                         } else if let Reason::Quota { hit, .. } = &*reason
                             && !leaves_too_little
                         {
@@ -214,6 +226,31 @@ impl<'a> Cycle<'a> {
                 None
             }
         }
+    }
+
+    /// Plans the start of a task without room. If it is its tenant's first and gets none, keeps room within the guarantee.
+    fn keep_start_or_room(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) {
+        let (state, before) = (self.machines.state, self.plan.planned_starts.len());
+        if self.may_plan_start(job, shape) {
+            self.plan_start(task, job, shape);
+        }
+        // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
+        if shape.gpus() < 2 || self.machines.hasty || job.array().is_some() || self.firsts.contains_key(&job.tenant) {
+            return;
+        }
+        let has_start = self.plan.planned_starts.len() > before;
+        let may = !has_start && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
+        let within_ms = may.then(|| precedence::within_ms(state, job, shape, &mut self.steps)).flatten();
+        let within_ms = within_ms.filter(|at_ms| *at_ms < state.meta.clock_ms.saturating_add(AHEAD_MS));
+        self.plan.firsts.extend(within_ms.map(|_| task.job));
+        self.firsts.insert(job.tenant, within_ms.map(|within_ms| First { job: task.job, within_ms }));
+    }
+
+    /// The job of its tenant that this one would keep from being within the guarantee.
+    fn first_before(&self, job: &Job, shape: &Shape) -> Option<First> {
+        let first = (*self.firsts.get(&job.tenant)?)?;
+        let is_itself = self.machines.state.jobs.get(&first.job).is_some_and(|first| first.value.seq == job.seq);
+        (shape.gpus() > 0 && !is_itself && self.machines.room_until(&job.spec) > first.within_ms).then_some(first)
     }
 
     /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
@@ -250,8 +287,10 @@ impl<'a> Cycle<'a> {
                 (new.insert(seats), looks, true)
             }
         };
-        let no_avoid = VecDeque::new();
-        let picked = seats.pick(&self.cache.fleet, record.map_or(&no_avoid, |task| &task.avoid));
+        let none = VecDeque::new();
+        let idling = self.idling.as_ref().filter(|_| shape.nodes == 1).map(|(_, machines)| machines);
+        let avoid = record.map(|task| &task.avoid).filter(|failed_on| !failed_on.is_empty()).or(idling);
+        let picked = seats.pick(&self.cache.fleet, avoid.unwrap_or(&none));
         self.steps += if is_remembered && is_new && picked.is_none() { self.few_looks(shape) } else { looks };
         let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
             let (node, alloc) = self.machines.beside(id, bar)?;
@@ -477,6 +516,7 @@ impl<'a> Cycle<'a> {
     fn find_start(&mut self, job: &Job, shape: &Shape, is_planned: bool) -> Option<Start> {
         let (state, spec) = (self.machines.state, &job.spec);
         let from_ms = self.licenses.free_from(&self.machines, spec, &mut self.steps)?;
+        let from_ms = self.first_before(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
         self.machines.look_for(spec);
         self.machines.look_from(from_ms);
         let room_ms = self.machines.room_ms(spec);

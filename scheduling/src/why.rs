@@ -27,6 +27,7 @@ use crate::outcome::PlannedStart;
 use crate::outlook::{Known, Look, STEPS, Start};
 use crate::owed::{Owed, is_owed};
 use crate::plan::is_kept;
+use crate::precedence;
 use crate::reason::{Best, Reason, is_never, span};
 use crate::recall::recall;
 use crate::turnabout::turnabout;
@@ -140,7 +141,7 @@ pub fn why_after(
     }
     assumes.extend(behind(state, &look, &holders));
     if ends_with_time {
-        assumes.extend(earlier.other_tenant(state, job));
+        assumes.extend(earlier.other_tenant(state, &memory, job));
         assumes.extend(earlier.after_turn(state, (task, job)));
         assumes.extend(earlier.overtaking(state, &memory, (task, job)));
         let last = last_to_end(&holders).filter(|_| !is_outranked);
@@ -430,6 +431,14 @@ fn outranked(
     let alone = Look::at(&equal, cache, known, task, (STEPS, false));
     if alone.placed.is_none() && start_ms(&alone) >= start_ms(look) {
         return None;
+    }
+    let within_ms = precedence::within_ms(state, job, &state.cut_of(&job.spec), &mut 0);
+    if let Some(within_ms) = within_ms.filter(|_| known.memory.planned.contains(&task.job)) {
+        let told = format!(
+            "its tenant's jobs behind it wait until it is within the guarantee, in {} at the latest; jobs that borrow then make room",
+            span(within_ms.saturating_sub(state.meta.clock_ms))
+        );
+        return Some((told, alone));
     }
     let mut names: Vec<&str> = others.iter().map(|(_, tenant, _)| tenant.name.as_str()).take(TENANTS).collect();
     if others.len() > TENANTS {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::site::{MachineModel, Site, gpus, hgx, on_nodes, pairs};
-use scheduling::plan::{Cache, Limits, plan};
+use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::{Outlook, Reason, Start, why};
 use statemachine::command::{SetPolicy, SetTenant};
 use statemachine::settings::OrderBy;
@@ -242,20 +242,20 @@ fn who_made_room_often_makes_it_after_longer_runs() {
 
 /// Plays a cluster as its leader does: jobs end after `lasts_ms`, and each cycle knows for which jobs the last one kept
 /// machines.
-struct Afternoon {
-    site: Site,
-    limits: Limits,
+pub struct Afternoon {
+    pub site: Site,
+    pub limits: Limits,
     ends: BTreeMap<Token, u64>,
     now_ms: u64,
 }
 
 impl Afternoon {
-    fn new(machines_of_eight: usize) -> Self {
+    pub fn new(machines_of_eight: usize) -> Self {
         Self { site: machines(machines_of_eight), limits: Limits::default(), ends: BTreeMap::new(), now_ms: 0 }
     }
 
     /// One second, with a cycle at its end. Each job lasts 5 to 12 s.
-    fn second(&mut self) {
+    fn second(&mut self) -> Plan {
         self.now_ms += 1_000;
         self.site.wait_ms(1_000);
         let over: Vec<Token> =
@@ -270,13 +270,27 @@ impl Afternoon {
             self.site.started(token);
             self.ends.insert(token, self.now_ms + 5_000 + token.0 * 7_919 % 8 * 1_000);
         }
+        plan
     }
 
-    fn busy_gpus(&self) -> u32 {
+    /// The same where jobs make room for others, at once.
+    pub fn second_with_preemptions(&mut self) {
+        for made in self.second().preempts {
+            let victims = made.victims.clone();
+            if matches!(self.site.command(Command::Preempt(made)), Outcome::Done(_)) {
+                for token in victims {
+                    self.ends.remove(&token);
+                    self.site.drain(token);
+                }
+            }
+        }
+    }
+
+    pub fn busy_gpus(&self) -> u32 {
         self.site.state.leases.iter().flat_map(|(_, lease)| &lease.value.parts).map(|part| part.gpus.count_ones()).sum()
     }
 
-    fn has_started(&self, job: JobId) -> bool {
+    pub fn has_started(&self, job: JobId) -> bool {
         self.site.state.tasks.get(&TaskKey::only(job)).is_some_and(|task| task.value.attempt > 0)
     }
 }
@@ -285,7 +299,7 @@ impl Afternoon {
 fn users_with_equal_sweeps_have_equal_parts() {
     let mut noon = Afternoon::new(2);
     let sweeps = ["ann", "bob", "cem"].map(|user| noon.site.submit_array_by(user, "", gpus(1), 500, 0));
-    (0..60).for_each(|_| noon.second());
+    (0..60).for_each(|_| _ = noon.second());
     let open =
         sweeps.map(|id| noon.site.state.jobs.get(&id).and_then(|job| job.value.array()).map_or(0, |(_, at)| at.open));
     assert!(open.iter().sum::<u32>() == 16 && open.iter().all(|open| (5..=6).contains(open)), "{open:?}");
@@ -295,7 +309,7 @@ fn users_with_equal_sweeps_have_equal_parts() {
 fn machines_that_idle_for_a_gang_beside_a_sweep_are_not_given_away_before_it_starts() {
     let mut noon = Afternoon::new(2);
     noon.site.submit_array_by("ann", "", gpus(1), 600, 13_000);
-    (0..10).for_each(|_| noon.second());
+    (0..10).for_each(|_| _ = noon.second());
     let gang = noon.site.submit_by("bob", on_nodes(2).gpus(8), 0, 30_000);
     let waits = (0..120).take_while(|_| {
         noon.second();
@@ -421,7 +435,7 @@ fn no_machine_idles_for_a_gang_that_guarantees_keep_out() {
     for tenant in ["vision", "language"] {
         noon.site.submit_array(tenant, gpus(1), 5_000, 0);
     }
-    (0..14).for_each(|_| noon.second());
+    (0..14).for_each(|_| _ = noon.second());
     let gang = noon.site.submit_limited("robotics", on_nodes(4).gpus(8), 0, &[], 30_000);
     for second in 0..40 {
         noon.second();
@@ -450,7 +464,7 @@ fn beside_a_sweep((machines, notebook, guaranteed, wants): (usize, u16, u32, u16
         noon.site.started(token);
     }
     noon.site.submit_array("v", gpus(1), 400, 0);
-    (0..12).for_each(|_| noon.second());
+    (0..12).for_each(|_| _ = noon.second());
     let job = noon.site.submit_limited("b", gpus(wants), 0, &[], 60_000);
     (noon, job)
 }
@@ -476,7 +490,7 @@ fn no_gpu_idles_for_a_job_that_needs_what_a_sweep_takes_again_at_once() {
 fn a_job_that_leaves_a_sweep_what_is_guaranteed_to_it_starts_once_the_others_have_ended() {
     for case in [(1, 3, 2, 3), (1, 0, 2, 6), (2, 8, 7, 1)] {
         let (mut noon, job) = beside_a_sweep(case);
-        (0..15).for_each(|_| noon.second());
+        (0..15).for_each(|_| _ = noon.second());
         assert!(noon.has_started(job), "{case:?}");
     }
 }

@@ -108,7 +108,8 @@ fn a_job_that_was_passed_is_told_by_which_and_why() {
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user has fewer jobs running")));
 }
 
-/// No machine is kept from another tenant whose turn it is. Its job has no time limit, so the start is unknown from then on.
+/// Once GPUs idle for a job, another tenant's turn does not take them. A job that has come before has no time limit, so the start is
+/// unknown from then on.
 #[test]
 fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
     let mut site = beside_short_jobs(2);
@@ -117,7 +118,10 @@ fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
     let memory = site.plan().memory(&site.state);
     assert!(matches!(told(&site, whole, &memory).latest, Start::At(_)));
     let notebook = site.submit_for("other", gpus(1), 0, &[]);
-    let plan = next(&site, &memory);
+    assert!(next(&site, &memory).places.is_empty());
+    let lines = told(&site, notebook, &memory).assumes;
+    assert!(lines.iter().any(|line| line == "tenant default goes first: GPUs idle for its job already"), "{lines:?}");
+    let plan = next(&site, &Arc::default());
     assert!(site.placed(&plan, notebook).is_some());
     site.grant(&plan);
     let answer = told(&site, whole, &plan.memory(&site.state));
