@@ -86,6 +86,7 @@ impl Rpc {
             | Rpc::EtcdAuthAuthenticate => (Anyone, Nothing),
 
             Rpc::JobsSubmitJob
+            | Rpc::JobsSubmitJobs
             // Of the caller's own jobs alone.
             | Rpc::JobsResubmitJob
             | Rpc::JobsPreviewJob

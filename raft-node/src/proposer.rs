@@ -70,7 +70,9 @@ pub struct Obstacles {
     pub disk_full: watch::Receiver<bool>,
 }
 
-type Answer = Result<(Outcome, u64), ProposeError>;
+/// A command's outcome, and the keyspace's revision after its entry.
+pub type Answer = Result<(Outcome, u64), ProposeError>;
+type Queued = Result<oneshot::Receiver<Answer>, ProposeError>;
 
 struct Waiting {
     cmd: EncodedCmd,
@@ -150,8 +152,7 @@ impl Proposer {
         }
     }
 
-    /// Proposes one command and waits until it is applied. Returns its outcome, and the keyspace's revision after its
-    /// entry.
+    /// Proposes one command and waits until it is applied.
     pub async fn propose(&self, cmd: Cmd) -> Answer {
         self.propose_within(cmd, None, None).await
     }
@@ -174,7 +175,32 @@ impl Proposer {
         }
     }
 
+    /// Proposes commands in their order, and waits until all are applied. After an error of the whole none was proposed.
+    pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<Answer>, ProposeError> {
+        let until = tokio::time::Instant::now() + PATIENCE;
+        tokio::time::timeout_at(until, self.ready()).await.unwrap_or(Err(ProposeError::Unknown))?;
+        if self.queue.capacity() < cmds.len() {
+            return Err(ProposeError::Busy { retry_ms: BUSY_RETRY_MS });
+        }
+        let queued: Vec<_> = cmds.into_iter().map(|cmd| self.enqueue(cmd, None, None)).collect();
+        let (count, mut answers) = (queued.len(), Vec::with_capacity(queued.len()));
+        let all = async {
+            for queued in queued {
+                answers.push(answer_of(queued).await);
+            }
+        };
+        let _ = tokio::time::timeout_at(until, all).await;
+        answers.resize(count, Err(ProposeError::Unknown));
+        Ok(answers)
+    }
+
     async fn propose_patiently(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> Answer {
+        self.ready().await?;
+        answer_of(self.enqueue(cmd, term, raise_to)).await
+    }
+
+    /// Returns once this replica takes commands.
+    async fn ready(&self) -> Result<(), ProposeError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(ProposeError::Stopped);
         }
@@ -186,6 +212,10 @@ impl Proposer {
             self.behind.fetch_add(1, Ordering::Relaxed);
             return Err(ProposeError::ImageBehind { retry_ms: BUSY_RETRY_MS });
         }
+        Ok(())
+    }
+
+    fn enqueue(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> Queued {
         let limit = if matches!(cmd.body, Command::Txn(_)) { TXN_BYTES } else { COMMAND_BYTES };
         let cmd = EncodedCmd::new(&cmd);
         if cmd.len() > limit {
@@ -198,12 +228,10 @@ impl Proposer {
         }
         let (answer, answered) = oneshot::channel();
         match self.queue.try_send(Waiting { cmd, term, level, answer }) {
-            Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => return Err(ProposeError::Busy { retry_ms: BUSY_RETRY_MS }),
-            Err(mpsc::error::TrySendError::Closed(_)) => return Err(ProposeError::Stopped),
+            Ok(()) => Ok(answered),
+            Err(mpsc::error::TrySendError::Full(_)) => Err(ProposeError::Busy { retry_ms: BUSY_RETRY_MS }),
+            Err(mpsc::error::TrySendError::Closed(_)) => Err(ProposeError::Stopped),
         }
-        // The packer drops a command only when the replica stops, perhaps after it was proposed.
-        answered.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
     /// Returns once this replica leads. A newly elected leader gets there by itself within a round trip.
@@ -226,6 +254,11 @@ impl Proposer {
             }
         }
     }
+}
+
+async fn answer_of(queued: Queued) -> Answer {
+    // The packer drops a command only when the replica stops, perhaps after it was proposed.
+    queued?.await.unwrap_or(Err(ProposeError::Unknown))
 }
 
 /// The leader that this replica knows of, unless it is this replica.

@@ -18,6 +18,7 @@ mod recovery;
 mod relay;
 mod released;
 mod renewal;
+mod submissions;
 mod support;
 mod survivor;
 #[path = "../../statemachine/tests/world/mod.rs"]

@@ -2,8 +2,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::process::ExitCode;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
@@ -25,8 +23,8 @@ pub struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
-    /// Submissions per second: one SubmitJob an operation with a fresh request id and one outstanding per client, for a
-    /// GPU type that no machine has
+    /// Submissions per second: each with a fresh request id, one call outstanding per client, for a GPU type that no
+    /// machine has
     Submit {
         /// All replicas: load goes to the leader, each is checked afterwards [default: --server]
         #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
@@ -38,6 +36,12 @@ enum Verb {
         /// Bytes of each job's command
         #[arg(long, default_value_t = 300)]
         bytes: usize,
+        /// Jobs of one call; more than one go by SubmitJobs
+        #[arg(long, default_value_t = 1, value_name = "JOBS", value_parser = clap::value_parser!(u16).range(1..=1000))]
+        batch: u16,
+        /// End sooner, once about so many jobs are accepted
+        #[arg(long)]
+        jobs: Option<usize>,
         /// Jobs left waiting at most: each client cancels the oldest of its share before it submits one more
         #[arg(long, value_name = "JOBS")]
         live: Option<usize>,
@@ -62,9 +66,9 @@ const NO_SUCH_GPU: &str = "bench-none";
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
-        Verb::Submit { servers, clients, seconds, bytes, live, no_check } => {
+        Verb::Submit { servers, clients, seconds, bytes, batch, jobs, live, no_check } => {
             let share = live.map(|live| live / clients.max(1));
-            submit(&global, &servers, Demand { clients, seconds, bytes, share }, no_check)
+            submit(&global, &servers, Demand { clients, seconds, bytes, batch: batch.into(), jobs, share }, no_check)
         }
         Verb::Start { jobs } => start(&global, jobs),
     }
@@ -76,6 +80,10 @@ struct Demand {
     seconds: u64,
     /// Length of each job's command.
     bytes: usize,
+    /// Jobs of one call.
+    batch: usize,
+    /// Of all clients.
+    jobs: Option<usize>,
     /// Most waiting jobs of one client.
     share: Option<usize>,
 }
@@ -170,7 +178,6 @@ fn print(report: &Value) {
 
 async fn submit_load(global: &Global, servers: &[String], demand: &Demand) -> Result<Load, Failure> {
     let clients = demand.clients;
-    let stop = Arc::new(AtomicBool::new(false));
     let request =
         v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job(demand.bytes)), user: USER.to_owned() };
     let connections = clients.div_ceil(CLIENTS_PER_CONNECTION);
@@ -182,13 +189,13 @@ async fn submit_load(global: &Global, servers: &[String], demand: &Demand) -> Re
     let mut workers = JoinSet::new();
     let cpu_before = cpu_time();
     let began = Instant::now();
+    let until = began + Duration::from_secs(demand.seconds);
+    let most = demand.jobs.map_or(usize::MAX, |jobs| jobs.div_ceil(clients));
     for at in 0..clients {
         let client = connections[at % connections.len()].clone();
         let request = v1::SubmitJobRequest { user: format!("{USER}-{at}"), ..request.clone() };
-        workers.spawn(closed_loop(client, request, demand.share, stop.clone(), began));
+        workers.spawn(closed_loop(client, vec![request; demand.batch], demand.share, (until, most), began));
     }
-    tokio::time::sleep(Duration::from_secs(demand.seconds)).await;
-    stop.store(true, Ordering::Relaxed);
     let mut load = Load {
         acknowledged: Vec::new(),
         cancelled: 0,
@@ -241,34 +248,53 @@ struct Worker {
 
 async fn closed_loop(
     client: Client,
-    mut request: v1::SubmitJobRequest,
+    jobs: Vec<v1::SubmitJobRequest>,
     share: Option<usize>,
-    stop: Arc<AtomicBool>,
+    (until, most): (Instant, usize),
     load_began: Instant,
 ) -> Worker {
     let mut worker =
         Worker { acknowledged: Vec::new(), cancelled: 0, latency_us: histogram(), errors: 0, first_error: None };
-    let mut waiting = VecDeque::new();
-    while !stop.load(Ordering::Relaxed) {
-        if share.is_some_and(|share| waiting.len() >= share)
+    let (mut request, mut waiting) = (v1::SubmitJobsRequest { jobs }, VecDeque::new());
+    while Instant::now() < until && worker.acknowledged.len() < most {
+        while share.is_some_and(|share| waiting.len() >= share)
             && let Some(job) = waiting.pop_front()
         {
-            worker.cancel(&client, job, request.user.clone()).await;
+            worker.cancel(&client, job, request.jobs[0].user.clone()).await;
         }
-        request.request_id = proto::request_id();
+        request.jobs.iter_mut().for_each(|job| job.request_id = proto::request_id());
         let began = Instant::now();
-        match client.submit_job(&request).await {
-            Ok(reply) => {
-                if share.is_some() {
-                    waiting.push_back(reply.job_id);
+        let answers = call(&client, &request).await;
+        if answers.iter().any(Result::is_ok) {
+            worker.latency_us.saturating_record(began.elapsed().as_micros() as u64);
+        }
+        let at_us = load_began.elapsed().as_micros() as u64;
+        for answer in answers {
+            match answer {
+                Ok(job) => {
+                    waiting.extend(share.map(|_| job));
+                    worker.acknowledged.push((job, at_us));
                 }
-                worker.acknowledged.push((reply.job_id, load_began.elapsed().as_micros() as u64));
-                worker.latency_us.saturating_record(began.elapsed().as_micros() as u64);
+                Err(error) => worker.note(error),
             }
-            Err(error) => worker.note(error.to_string()),
         }
     }
     worker
+}
+
+/// The id of each job, or why it has none.
+async fn call(client: &Client, request: &v1::SubmitJobsRequest) -> Vec<Result<u64, String>> {
+    use v1::submit_answer::What;
+    let read = |answer: v1::SubmitAnswer| match answer.what {
+        Some(What::Accepted(reply)) => Ok(reply.job_id),
+        Some(What::Refused(refusal)) => Err(refusal.message),
+        None => Err("an empty answer".to_owned()),
+    };
+    let answers = match &request.jobs[..] {
+        [one] => client.submit_job(one).await.map(|reply| vec![Ok(reply.job_id)]),
+        _ => client.submit_jobs(request).await.map(|reply| reply.answers.into_iter().map(read).collect()),
+    };
+    answers.unwrap_or_else(|error| vec![Err(error.to_string())])
 }
 
 impl Worker {

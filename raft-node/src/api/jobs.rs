@@ -2,6 +2,7 @@
 //! state.
 
 mod pages;
+mod submissions;
 
 use std::future::ready;
 use std::sync::Arc;
@@ -11,8 +12,8 @@ use proto::{error, reason, v1};
 use scheduling::Outlook;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
-use statemachine::command::{Command, NewOrder, SubmitJob, UpdateJob};
-use statemachine::record::{HistoryRow, Phase, StoredReply};
+use statemachine::command::{Command, NewOrder, UpdateJob};
+use statemachine::record::{HistoryRow, Phase};
 use statemachine::storage::{StateImage, StorageError};
 use statemachine::{JobId, RequestId, State, TaskKey, Token};
 use tokio::sync::{mpsc, watch};
@@ -40,10 +41,17 @@ const OUTLOOK_AGE: Duration = Duration::from_secs(2);
 impl v1::jobs_server::Jobs for Api {
     async fn submit_job(&self, request: Request<v1::SubmitJobRequest>) -> Result<Response<v1::SubmitJobReply>, Status> {
         let (person, request) = requests::opened(request);
-        let id = requests::request_id(&request.request_id)?;
-        let user = requests::user(person.as_ref(), &request.user)?;
-        let submit = spec::submit(request.job.unwrap_or_default(), self.replica.level())?;
-        self.submit(person, id, user, submit).await
+        let submission = self.submission(person.as_ref(), request)?;
+        self.submit(person.as_ref(), submission).await.map(Response::new)
+    }
+
+    async fn submit_jobs(
+        &self,
+        request: Request<v1::SubmitJobsRequest>,
+    ) -> Result<Response<v1::SubmitJobsReply>, Status> {
+        let (person, request) = requests::opened(request);
+        let answers = self.submit_all(person.as_ref(), request.jobs).await?;
+        Ok(Response::new(v1::SubmitJobsReply { answers }))
     }
 
     async fn resubmit_job(
@@ -54,7 +62,7 @@ impl v1::jobs_server::Jobs for Api {
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person.as_ref(), &request.user)?;
         let submit = self.again(&request, &user).await?;
-        self.submit(person, id, user, submit).await
+        self.submit(person.as_ref(), submissions::command(id, user, submit)).await.map(Response::new)
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::CancelJobReply>, Status> {
@@ -244,29 +252,6 @@ async fn watch(
 }
 
 impl Api {
-    async fn submit(
-        &self,
-        person: Option<Person>,
-        id: RequestId,
-        user: String,
-        submit: SubmitJob,
-    ) -> Result<Response<v1::SubmitJobReply>, Status> {
-        let committed = self.commit(Some(id), user, Command::SubmitJob(Box::new(submit))).await;
-        let committed = committed.map_err(|refusal| explained(refusal, person.as_ref()))?;
-        if !committed.replayed {
-            self.figures.count_submission();
-        }
-        match committed.stored()? {
-            StoredReply::Job(job) => Ok(Response::new(v1::SubmitJobReply {
-                job_id: job.0,
-                replayed: committed.replayed,
-                revision: committed.revision,
-                hopeless: self.hopeless.why(&self.replica, job),
-            })),
-            other => Err(Status::internal(format!("a submission was answered with {other:?}"))),
-        }
-    }
-
     /// The request id and the user of a change to a job that exists.
     fn owner(
         &self,

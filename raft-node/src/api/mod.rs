@@ -49,6 +49,7 @@ use tokio::sync::Mutex;
 use tonic::Status;
 
 use crate::leader::{Board, LeaderContext};
+use crate::proposer::Answer;
 use crate::replica::Replica;
 
 use roll::Roll;
@@ -117,11 +118,11 @@ impl Api {
 
     /// Commits one command through the proposer; returns the reply and the revision after it.
     async fn commit(&self, request: Option<RequestId>, actor: String, body: Command) -> Result<Committed, Status> {
-        let (outcome, revision) = self
-            .replica
-            .propose(Cmd { request, actor, body })
-            .await
-            .map_err(|error| status::not_proposed(self, error))?;
+        self.committed(self.replica.propose(Cmd { request, actor, body }).await)
+    }
+
+    fn committed(&self, answer: Answer) -> Result<Committed, Status> {
+        let (outcome, revision) = answer.map_err(|error| status::not_proposed(self, error))?;
         match outcome {
             Outcome::Done(reply) => Ok(Committed { reply, replayed: false, revision }),
             Outcome::Replayed(reply) => Ok(Committed { reply: Reply::Stored(reply), replayed: true, revision }),

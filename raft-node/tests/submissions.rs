@@ -1,0 +1,54 @@
+//! Many submissions in one call.
+
+use proto::v1::jobs_server::Jobs;
+use proto::v1::submit_answer::What;
+use proto::{Failure, reason, v1};
+use raft_node::api::Api;
+use raft_node::leader::Board;
+use tonic::Request;
+
+use crate::support::Group;
+
+fn submission(argv: &[&str]) -> v1::SubmitJobRequest {
+    let body = v1::Body { argv: argv.iter().map(|word| (*word).to_owned()).collect(), ..Default::default() };
+    let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
+    v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job }
+}
+
+/// For each submission the job's id and whether it was replayed, or the reason of its refusal.
+async fn submit(api: &Api, jobs: &[v1::SubmitJobRequest]) -> Result<Vec<Result<(u64, bool), String>>, Failure> {
+    let reply = api.submit_jobs(Request::new(v1::SubmitJobsRequest { jobs: jobs.to_vec() })).await?;
+    let read = |answer: v1::SubmitAnswer| match answer.what.expect("an answer") {
+        What::Accepted(reply) => Ok((reply.job_id, reply.replayed)),
+        What::Refused(refusal) => Err(refusal.reason),
+    };
+    Ok(reply.into_inner().answers.into_iter().map(read).collect())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_submission_of_a_call_has_its_own_answer_and_takes_effect_once() {
+    let group = Group::of(1).await;
+    group.leader().await;
+    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let first = submission(&["true"]);
+    let jobs = [
+        first.clone(),
+        v1::SubmitJobRequest { request_id: Default::default(), ..submission(&["true"]) },
+        v1::SubmitJobRequest { request_id: first.request_id.clone(), ..submission(&["false"]) },
+        submission(&["true"]),
+        first,
+    ];
+    let (invalid, other) = (reason::INVALID_ARGUMENT.name.to_owned(), reason::REQUEST_MISMATCH.name.to_owned());
+    let answers = |again| vec![Ok((1, again)), Err(invalid.clone()), Err(other.clone()), Ok((2, again)), Ok((1, true))];
+    assert_eq!(submit(&api, &jobs).await.expect("answered"), answers(false));
+    assert_eq!(submit(&api, &jobs).await.expect("answered"), answers(true));
+    assert_eq!(submit(&api, &[]).await.expect("answered"), []);
+
+    // More bytes than one entry of the log takes.
+    let word = "x".repeat(500);
+    let many: Vec<_> = (0..1_001).map(|_| submission(&[&word])).collect();
+    let refusal = submit(&api, &many).await.expect_err("too many");
+    assert_eq!(refusal.message, "jobs: 1001 submissions; a call takes at most 1000");
+    let in_order: Vec<_> = (3..1_003).map(|id| Ok((id, false))).collect();
+    assert_eq!(submit(&api, &many[..1_000]).await.expect("answered"), in_order);
+}
