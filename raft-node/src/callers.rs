@@ -32,10 +32,28 @@ pub struct Caller {
     _place: OwnedSemaphorePermit,
 }
 
-/// Accepts connections, as long as these take at most one `share`-th of all file descriptors. `tls`: of a secure cluster.
-pub fn incoming(listener: TcpListener, share: u64, tls: Option<Tls>) -> impl Stream<Item = io::Result<Caller>> {
+/// One of a replica's two ports.
+#[derive(Clone, Copy)]
+pub enum Port {
+    /// For clients and agents.
+    Api,
+    Peers,
+}
+
+impl Port {
+    /// Most connections, for a process that may open so many files. Each agent holds one.
+    fn connections(self, files: u64) -> u64 {
+        match self {
+            Port::Api => files - (files / 2).min(4_096),
+            Port::Peers => (files / 4).min(2_048),
+        }
+    }
+}
+
+/// Accepts connections, as long as enough file descriptors are left. `tls`: of a secure cluster.
+pub fn incoming(listener: TcpListener, port: Port, tls: Option<Tls>) -> impl Stream<Item = io::Result<Caller>> {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = usize::try_from(files / share).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
+    let most = usize::try_from(port.connections(files)).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
     let (places, told) = (Arc::new(Semaphore::new(most)), Mutex::new(None::<Instant>));
     let taken = TcpListenerStream::new(listener).filter_map(move |stream| {
         let taken = stream.map(|stream| {
@@ -149,6 +167,12 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;
+
+    #[test]
+    fn connections_leave_files_for_the_disk() {
+        let left = |files| files - Port::Api.connections(files) - Port::Peers.connections(files);
+        assert_eq!([64, 1_024, 8_192, 20_000, 524_288].map(left), [16, 256, 2_048, 2_048, 2_048]);
+    }
 
     #[tokio::test]
     async fn a_connection_that_says_nothing_is_closed_and_one_that_speaks_stays() {

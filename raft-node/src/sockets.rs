@@ -54,8 +54,7 @@ pub async fn opens(addr: &str, within: Duration) -> bool {
     tokio::time::timeout(within, names::connect(addr)).await.is_ok_and(|opened| opened.is_ok())
 }
 
-/// Accepts connections, which may take one in `SHARE` file descriptors.
+/// Accepts connections of other replicas.
 pub fn incoming(listener: TcpListener, tls: Option<Tls>) -> impl Stream<Item = io::Result<Caller>> {
-    const SHARE: u64 = 4;
-    callers::incoming(listener, SHARE, tls)
+    callers::incoming(listener, callers::Port::Peers, tls)
 }

@@ -39,8 +39,6 @@ use crate::callers;
 
 /// Largest request, in bytes; a job's body may take 256 KiB of it.
 const MAX_REQUEST: usize = 4 << 20;
-/// One in this many file descriptors may be a connection of a client or an agent.
-const SHARE: u64 = 2;
 /// A connection is probed after this time without traffic, and closed if the peer does not answer within as much again.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 
@@ -67,7 +65,7 @@ impl Served {
 pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
-    let incoming = callers::incoming(listener, SHARE, api.replica.tls()).map_ok(Accepted::new);
+    let incoming = callers::incoming(listener, callers::Port::Api, api.replica.tls()).map_ok(Accepted::new);
     let roll = api.roll.clone();
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
     let auth = if api.replica.is_secure() { auth.proving(api.replica.clone()) } else { auth };

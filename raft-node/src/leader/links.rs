@@ -119,10 +119,14 @@ impl LeaderContext {
         let map = self.links.map();
         let keeper = self.keeper();
         let state = self.replica.state();
-        for (node, link) in map.iter().filter(|(node, _)| nodes.is_none_or(|nodes| nodes.contains(node))) {
+        let offer = |(node, link): (&NodeId, &Link)| {
             if let Some(set) = desired(&state, *node, |token| keeper.is_ending(token, *node)) {
                 link.offer(set);
             }
+        };
+        match nodes {
+            Some(nodes) => nodes.iter().filter_map(|node| map.get_key_value(node)).for_each(offer),
+            None => map.iter().for_each(offer),
         }
     }
 }
