@@ -292,6 +292,11 @@ impl Cluster {
         self.client_of(servers)
     }
 
+    /// What an agent shows.
+    pub fn agents_identity(&self) -> Identity {
+        Identity::new(&self.cluster_id, &self.join_token).expect("a hex id")
+    }
+
     fn client_of(&self, servers: Vec<String>) -> Client {
         let identity = Identity::new(&self.cluster_id, "").expect("a hex id");
         Client::new(servers, identity)

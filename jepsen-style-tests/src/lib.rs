@@ -1,7 +1,7 @@
 //! Real processes under faults: the harness that starts, kills, freezes and restarts them and cuts their power, the load
 //! that remembers what was acknowledged, and the checks of what must hold afterwards. Single stories are in `tests/`;
 //! the long runs, `powercut`, `corrupt`, `replays` and `nemesis`, are started by `run`. `sim` and `raft_sim` simulate whole
-//! clusters and groups of replicas, in virtual time.
+//! clusters and groups of replicas, in virtual time. `fleet` is many agents in one process.
 
 pub mod checks;
 pub mod cluster;
@@ -9,6 +9,7 @@ pub mod corrupt;
 pub mod damage;
 pub mod disk;
 pub mod faults;
+pub mod fleet;
 pub mod history;
 pub mod hunt;
 pub mod ledger;

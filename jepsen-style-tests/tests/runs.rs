@@ -2,6 +2,7 @@
 
 mod clients;
 mod damage;
+mod fleet;
 mod jobs;
 mod membership;
 mod replicas;

@@ -1,0 +1,40 @@
+//! `fleet`: many agents in one process, for `figures fleet`.
+
+use std::io::Write;
+use std::time::Duration;
+
+use clap::Parser;
+use jepsen_style_tests::fleet::Fleet;
+use proto::Identity;
+
+#[global_allocator]
+static ALLOCATOR: allocator::Allocator = allocator::Allocator;
+
+/// Joins simulated machines to an open cluster that was made for a test, and prints their figures as a line of JSON twice a second, until
+/// its output is closed. The machines take jobs and start no process.
+#[derive(Parser)]
+struct Cli {
+    #[arg(long)]
+    agents: usize,
+    /// Machines that join in a second
+    #[arg(long, default_value_t = 1_000.0)]
+    rate: f64,
+    #[arg(long, env = "ARES_SERVER", value_delimiter = ',', required = true)]
+    server: Vec<String>,
+    #[arg(long, env = "ARES_CLUSTER")]
+    cluster: String,
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true)]
+    join_token: String,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let cli = Cli::parse();
+    gpu_agent::shim::descriptors::raise();
+    let spread = Duration::try_from_secs_f64(cli.agents as f64 / cli.rate)?;
+    let fleet = Fleet::start(&cli.server, &Identity::new(&cli.cluster, &cli.join_token)?, cli.agents, spread);
+    while writeln!(std::io::stdout(), "{}", serde_json::to_string(&fleet.census())?).is_ok() {
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    Ok(())
+}

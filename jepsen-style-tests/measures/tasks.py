@@ -1,0 +1,32 @@
+"""Short tasks, from the submission of their array to its end."""
+import pathlib, subprocess, sys, time
+
+from .cluster import ARES, Cluster, cpu_s, say
+
+
+def machine_cpu_s():
+    """Of all processes: those of tasks are not children of an agent."""
+    user, nice, system, _idle, _io, irq, soft = map(int, pathlib.Path("/proc/stat").read_text().split()[1:8])
+    return (user + nice + system + irq + soft) / 100
+
+
+def floor_per_s(count):
+    began = time.monotonic()
+    subprocess.run(["xargs", "-P", "2", "-n", "1", "true"], input=b"x\n" * count, check=True)
+    return count / (time.monotonic() - began)
+
+
+def tasks(options):
+    with Cluster(agents=options.machines or 1) as cluster:
+        count = options.jobs or 2_000
+        for _ in range(options.rounds or 3):
+            floor = floor_per_s(1_000)
+            used = lambda: (machine_cpu_s(), sum(cluster.cpu_all_s()), sum(map(cpu_s, cluster.agents)))
+            before, began = used(), time.monotonic()
+            array = cluster.ares("submit", "--array", f"0-{count - 1}", "--", "true")["job_id"]
+            if subprocess.run([ARES, "wait", str(array)], env=cluster.env, capture_output=True).returncode != 0:
+                sys.exit("not all tasks succeeded")
+            per_s = count / (time.monotonic() - began)
+            whole, replicas, agents = (round((after - was) * 1e3 / count, 2) for after, was in zip(used(), before))
+            say(figure="tasks", tasks=count, machines=len(cluster.agents), per_s=round(per_s), floor_per_s=round(floor), cpu_ms=whole,
+                replicas_cpu_ms=replicas, agents_cpu_ms=agents)

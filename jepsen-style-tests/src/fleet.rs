@@ -1,0 +1,316 @@
+//! Many agents in one process. Each has the real agent's core, session and client, so a connection of its own, and starts no
+//! process: a job whose command is `true` ends at once, every other one runs until it is stopped or its lease ends.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use gpu_agent::agent::core::{Action, Core, Event, Launch, Listing};
+use gpu_agent::agent::part::Rank;
+use gpu_agent::agent::session::{PATIENCE, Session, Told, Troubles};
+use gpu_agent::clock::boot_ms;
+use gpu_agent::shim::record::{Cause, Exit, Outcome, Used};
+use proto::{Client, Identity, reason, v1};
+use serde::Serialize;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+const GPUS: usize = 8;
+const MACHINES_PER_RACK: usize = 32;
+const PORT: u32 = 29_500;
+
+/// The agents end when this is dropped.
+pub struct Fleet {
+    machines: Vec<Arc<Figures>>,
+    _agents: JoinSet<()>,
+}
+
+/// Of one machine.
+#[derive(Default)]
+struct Figures {
+    /// When a heartbeat was last acknowledged, by [`boot_ms`]; 0 = never.
+    acknowledged_ms: AtomicU64,
+    running: AtomicU64,
+    started: AtomicU64,
+    expired: AtomicU64,
+}
+
+/// Of all machines.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
+pub struct Census {
+    /// Machines of which a heartbeat was ever acknowledged, and the time since the oldest of their last acknowledgements.
+    pub heard: u64,
+    pub longest_silence_ms: u64,
+    /// Attempts that run, that were ever started, and that ended since their lease did.
+    pub running: u64,
+    pub started: u64,
+    pub expired: u64,
+}
+
+impl Fleet {
+    /// Starts the agents `n00000`, `n00001` ..., one after the other within `spread`.
+    pub fn start(servers: &[String], identity: &Identity, agents: usize, spread: Duration) -> Self {
+        let machines: Vec<Arc<Figures>> = (0..agents).map(|_| Arc::default()).collect();
+        let mut tasks = JoinSet::new();
+        for (number, figures) in machines.iter().enumerate() {
+            let client = Client::new(servers.to_vec(), identity.clone()).with_patience(PATIENCE);
+            let (figures, wait) = (figures.clone(), spread.mul_f64(number as f64 / agents as f64));
+            tasks.spawn(async move {
+                tokio::time::sleep(wait).await;
+                run(number, client, figures).await;
+            });
+        }
+        Self { machines, _agents: tasks }
+    }
+
+    pub fn census(&self) -> Census {
+        let (now, mut all) = (boot_ms(), Census::default());
+        for machine in &self.machines {
+            let acknowledged_ms = machine.acknowledged_ms.load(Relaxed);
+            if acknowledged_ms > 0 {
+                all.heard += 1;
+                all.longest_silence_ms = all.longest_silence_ms.max(now.saturating_sub(acknowledged_ms));
+            }
+            all.running += machine.running.load(Relaxed);
+            all.started += machine.started.load(Relaxed);
+            all.expired += machine.expired.load(Relaxed);
+        }
+        all
+    }
+}
+
+/// An attempt's part that runs or waits at the barrier.
+struct Part {
+    ranks: u32,
+    deadline: u64,
+    ends_at_once: bool,
+    has_started: bool,
+}
+
+struct Agent {
+    number: usize,
+    core: Core,
+    client: Client,
+    session: Option<Session>,
+    sessions: u64,
+    parts: BTreeMap<u64, Part>,
+    max_token: u64,
+    events: mpsc::UnboundedSender<Event>,
+    told: mpsc::Sender<(u64, Told)>,
+    figures: Arc<Figures>,
+}
+
+async fn run(number: usize, client: Client, figures: Arc<Figures>) {
+    let (events, mut inbox) = mpsc::unbounded_channel();
+    let (told, mut messages) = mpsc::channel(16);
+    let (core, parts) = (Core::new((0, 0)), BTreeMap::new());
+    let mut agent =
+        Agent { number, core, client, session: None, sessions: 0, parts, max_token: 0, events, told, figures };
+    loop {
+        let now = boot_ms();
+        let wake = agent.parts.values().map(|part| part.deadline).fold(agent.core.next_wake(now), u64::min);
+        let event = tokio::select! {
+            Some(event) = inbox.recv() => Some(event),
+            Some((session, told)) = messages.recv() => agent.heard(session, told),
+            () = tokio::time::sleep(Duration::from_millis(wake.saturating_sub(now))) => Some(Event::Tick),
+        };
+        let now = boot_ms();
+        agent.expire(now);
+        for action in event.map(|event| agent.core.step(event, now)).unwrap_or_default() {
+            if let Action::Leave(why) = &action {
+                eprintln!("{} ends: {why}", name(number));
+                return;
+            }
+            agent.act(action);
+        }
+        agent.figures.running.store(agent.parts.values().filter(|part| part.has_started).count() as u64, Relaxed);
+    }
+}
+
+impl Agent {
+    fn heard(&mut self, number: u64, told: Told) -> Option<Event> {
+        let session = self.session.as_mut().filter(|session| session.number == number)?;
+        Some(match told {
+            Told::Opened(outbox, leader) => {
+                (session.outbox, session.leader) = (Some(outbox), leader);
+                Event::Connected
+            }
+            Told::Message(message) => {
+                if matches!(&message.what, Some(v1::leader_message::What::Ack(ack)) if ack.heartbeat > 0) {
+                    self.figures.acknowledged_ms.store(boot_ms(), Relaxed);
+                }
+                Event::FromLeader(message)
+            }
+            Told::Closed | Told::Removed(_) => {
+                session.outbox = None;
+                Event::Disconnected
+            }
+        })
+    }
+
+    fn act(&mut self, action: Action) {
+        match action {
+            Action::Register(listing) => self.register(listing),
+            Action::Doubt => {
+                if let Some(leader) = self.session.as_ref().and_then(|session| session.leader.as_ref()) {
+                    self.client.found_silent(leader);
+                }
+            }
+            Action::Connect => {
+                self.sessions += 1;
+                let (hello, told) = (self.message(0, Vec::new()), self.told.clone());
+                self.session = Some(Session::open(&self.client, hello, self.sessions, told, Troubles::default()));
+            }
+            Action::Heartbeat { number, tokens } => {
+                if let Some(outbox) = self.session.as_ref().and_then(|session| session.outbox.as_ref()) {
+                    let _ = outbox.try_send(self.message(number, tokens));
+                }
+            }
+            Action::Fetch(job_ids) => self.ask(|client| async move {
+                let fetched = client.fetch_bodies(v1::FetchBodiesRequest { job_ids }).await;
+                fetched.map_or(Event::BodiesFailed, |reply| Event::Bodies(reply.bodies))
+            }),
+            Action::Report(items) => {
+                let request = v1::ReportRequest { node_id: self.core.node_id(), epoch: self.core.epoch(), items };
+                self.ask(|client| async move {
+                    match client.report(request).await {
+                        Ok(reply) => Event::Reported(reply.refusals),
+                        Err(error) => Event::ReportFailed { stale_epoch: error.reason() == reason::EPOCH_STALE.name },
+                    }
+                });
+            }
+            Action::Launch { launches, .. } => launches.into_iter().for_each(|launch| self.launch(launch)),
+            Action::Extend { token, deadline } => {
+                self.parts.entry(token).and_modify(|part| part.deadline = deadline);
+            }
+            Action::Open { token, .. } => self.start(token),
+            Action::Stop { token, signal, .. } => self.end(token, Exit { code: 0, signal }, Cause::Stopped),
+            // These machines have no program for containers, and the leader ends what overruns its limit.
+            Action::Contain { .. } | Action::Limit { .. } | Action::Forget(_) | Action::Leave(_) => {}
+        }
+    }
+
+    fn register(&self, Listing { running, finished, dead, after_epoch }: Listing) {
+        let (machine, max_token) = (Some(facts(self.number)), self.max_token);
+        let request =
+            v1::RegisterRequest { machine, max_token, running, finished, dead, after_epoch, ..Default::default() };
+        self.ask(|client| async move {
+            match client.register(request).await {
+                Ok(reply) if reply.node_id == 0 => Event::Overtaken { epoch: reply.epoch },
+                Ok(reply) => Event::Registered(reply),
+                Err(_) => Event::RegisterFailed,
+            }
+        });
+    }
+
+    fn ask<F: Future<Output = Event> + Send + 'static>(&self, call: impl FnOnce(Client) -> F) {
+        let (answer, events) = (call(self.client.clone()), self.events.clone());
+        tokio::spawn(async move { events.send(answer.await).is_ok() });
+    }
+
+    fn launch(&mut self, Launch { lease, body, deadline, open, .. }: Launch) {
+        let token = lease.token;
+        self.max_token = self.max_token.max(token);
+        self.parts.insert(
+            token,
+            Part { ranks: lease.ranks, deadline, ends_at_once: body.argv == ["true"], has_started: false },
+        );
+        let rank = if open { Rank::Started } else { Rank::Waiting };
+        let _ = self.events.send(Event::Launched { token, port: PORT, ranks: vec![rank; lease.ranks as usize] });
+        if open {
+            self.start(token);
+        }
+    }
+
+    fn start(&mut self, token: u64) {
+        let Some(part) = self.parts.get_mut(&token) else { return };
+        part.has_started = true;
+        let (ranks, ends_at_once) = (part.ranks, part.ends_at_once);
+        self.figures.started.fetch_add(1, Relaxed);
+        self.tell(token, ranks, &Rank::Started);
+        if ends_at_once {
+            self.end(token, Exit { code: 0, signal: 0 }, Cause::Own);
+        }
+    }
+
+    fn end(&mut self, token: u64, exit: Exit, cause: Cause) {
+        let Some(part) = self.parts.remove(&token) else { return };
+        let outcome = match part.has_started {
+            true => Outcome::Exited { exit, cause, at: boot_ms(), used: Used::default() },
+            false => Outcome::NeverStarted,
+        };
+        self.tell(token, part.ranks, &Rank::Ended(outcome));
+    }
+
+    fn expire(&mut self, now: u64) {
+        let over: Vec<u64> =
+            self.parts.iter().filter(|(_, part)| part.deadline <= now).map(|(token, _)| *token).collect();
+        for token in over {
+            self.figures.expired.fetch_add(1, Relaxed);
+            self.end(token, Exit { code: 0, signal: 9 }, Cause::LeaseEnd);
+        }
+    }
+
+    fn tell(&self, token: u64, ranks: u32, rank: &Rank) {
+        for local in 0..ranks {
+            let _ = self.events.send(Event::Rank { token, local, rank: rank.clone() });
+        }
+    }
+
+    fn message(&self, heartbeat: u64, tokens: Vec<u64>) -> v1::AgentMessage {
+        v1::AgentMessage {
+            node_id: self.core.node_id(),
+            epoch: self.core.epoch(),
+            heartbeat,
+            cluster_id: self.core.cluster_id().to_owned(),
+            tokens,
+            desired_index: self.core.seen_index(),
+            ..Default::default()
+        }
+    }
+}
+
+fn name(number: usize) -> String {
+    format!("n{number:05}")
+}
+
+/// A machine with eight GPUs behind a switch. Its output can't be read: nothing listens at its address.
+fn facts(number: usize) -> v1::MachineFacts {
+    let numa = |slot: usize| u32::from(slot >= GPUS / 2);
+    let gpu = |slot: usize| v1::GpuFacts {
+        uuid: format!("GPU-{number:08x}-0000-0000-0000-{slot:012x}"),
+        r#type: "h100".into(),
+        mem_mib: 81_920,
+        numa: numa(slot),
+        health: "OK".into(),
+        reason: String::new(),
+    };
+    let id = (number as u128 + 1).to_be_bytes().to_vec();
+    v1::MachineFacts {
+        name: name(number),
+        address: "127.0.0.1:1".into(),
+        host: "127.0.0.1".into(),
+        machine_id: id.clone().into(),
+        boot_id: id.into(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        gpus: (0..GPUS).map(gpu).collect(),
+        links: Some(v1::MachineLinks {
+            gpus: GPUS as u32,
+            nvlinks: (0..GPUS * GPUS).map(|at| if at / GPUS == at % GPUS { 0 } else { 18 }).collect(),
+            pci: vec![v1::PciClass::Sys as i32; GPUS * GPUS],
+            nvlink_mbps_per_link: 25_000,
+            nvswitch: true,
+            numa: (0..GPUS).map(numa).collect(),
+            pcie_mbps: 50_000,
+            inter_socket_mbps: 20_000,
+            ..Default::default()
+        }),
+        cores_by_numa: vec![56, 56],
+        mem_mib: 2 << 20,
+        simulated: true,
+        kill: "pidns".into(),
+        labels: [("rack".to_owned(), format!("r{:03}", number / MACHINES_PER_RACK))].into(),
+        ..Default::default()
+    }
+}
