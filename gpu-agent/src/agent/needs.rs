@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use proto::{Client, Message, sought, v1};
+use tokio::sync::OnceCell;
 use tokio::sync::mpsc::UnboundedSender;
 use tonic::Code;
 
@@ -32,6 +33,8 @@ const TOLD: Duration = Duration::from_secs(24 * 3_600);
 /// Things that are remembered, and those that a remark names.
 const KNOWN: usize = 100;
 const NAMED: usize = 3;
+/// For how long what a look has found counts for other attempts that need the same: a look costs as much as a short task.
+const SHARED: Duration = Duration::from_millis(200);
 
 /// Clones share what was missing.
 #[derive(Clone)]
@@ -45,6 +48,13 @@ pub struct Needs {
     attempts: Arc<Path>,
     mounts: Mounts,
     missed: Arc<Mutex<BTreeMap<String, Missed>>>,
+    recent: Arc<Mutex<Vec<Arc<Look>>>>,
+}
+
+struct Look {
+    began: Instant,
+    asked: (Option<User>, v1::JobBody),
+    found: OnceCell<Result<(), Lack>>,
 }
 
 #[derive(Clone)]
@@ -68,7 +78,16 @@ impl Needs {
         shim: &[OsString],
     ) -> Self {
         let (node, attempts, mounts) = (node.into(), attempts.into(), Mounts::open(dir));
-        Self { node, is_secure, accounts, shim: shim.into(), attempts, mounts, missed: Arc::default() }
+        Self {
+            node,
+            is_secure,
+            accounts,
+            shim: shim.into(),
+            attempts,
+            mounts,
+            missed: Arc::default(),
+            recent: Arc::default(),
+        }
     }
 
     /// Why an attempt must not start here, since another machine has what this one lacks for it, or may have it.
@@ -171,6 +190,23 @@ impl Needs {
 
     /// Looks with the rights of the job's user. An error is the first thing that is missing.
     async fn look(&self, user: Option<User>, body: &v1::JobBody) -> Result<(), Lack> {
+        let look = self.shared((user.clone(), v1::JobBody { job_id: 0, ..sought(body) }));
+        look.found.get_or_init(|| self.look_anew(user, body)).await.clone()
+    }
+
+    /// A recent look for the same that has missed nothing, or else a new one.
+    fn shared(&self, asked: (Option<User>, v1::JobBody)) -> Arc<Look> {
+        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
+        recent.retain(|look| look.began.elapsed() < SHARED && !matches!(look.found.get(), Some(Err(_))));
+        if let Some(look) = recent.iter().find(|look| look.asked == asked) {
+            return look.clone();
+        }
+        let look = Arc::new(Look { began: Instant::now(), asked, found: OnceCell::new() });
+        recent.push(look.clone());
+        look
+    }
+
+    async fn look_anew(&self, user: Option<User>, body: &v1::JobBody) -> Result<(), Lack> {
         let (node, attempts) = (self.node.to_string(), self.attempts.to_path_buf());
         let question = Question { user, node, attempts, body: sought(body).encode_to_vec() };
         match look::ask(&self.shim, &question, ANSWERS).await {

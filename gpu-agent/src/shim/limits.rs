@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use super::record::{GROUPS, Group, Limits, Resource, replace};
 use super::{devices, groups};
@@ -33,11 +33,12 @@ pub fn dissolve(rank_dir: &Path) {
     let _ = fs::remove_file(noted);
 }
 
-/// A process that writes 0 into each of these files is in the groups from then on, with all that it starts.
+/// A process of one thread that writes 0 into each of these files is in the groups from then on, with all that it starts.
 pub fn doors(held: &[Group]) -> Vec<File> {
-    let paths: BTreeSet<&Path> = held.iter().map(|group| group.path.as_path()).collect();
-    let open = |path: &Path| File::options().write(true).open(path.join("cgroup.procs")).ok();
-    paths.into_iter().filter_map(open).collect()
+    // To move a whole process, the kernel stops all forks of the machine for milliseconds. Only v1 moves single threads.
+    let file = |group: &Group| group.path.join(if group.is_v2 { "cgroup.procs" } else { "tasks" });
+    let paths: BTreeSet<PathBuf> = held.iter().map(file).collect();
+    paths.into_iter().filter_map(|path| File::options().write(true).open(path).ok()).collect()
 }
 
 /// Makes the group, if it is not there yet, and sets its limit.
