@@ -329,6 +329,24 @@ mod tests {
     use crate::shim::control::Control;
 
     #[test]
+    fn no_file_that_is_written_in_place_equals_that_of_another_rank() {
+        let dir = tempfile::tempdir().unwrap();
+        let attempts = Attempts::open(dir.path()).unwrap();
+        fs::create_dir(attempts.dir(1)).unwrap();
+        let mut contents = Vec::new();
+        for rank in 0..2 {
+            let (dir, _lock) = attempts.make_rank(1, rank, None).unwrap();
+            Control::create(&dir.join(record::CONTROL), 7, true).unwrap();
+            contents.extend(fs::read_dir(dir).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap()));
+        }
+        contents.retain(|bytes| !bytes.is_empty());
+        let all = contents.len();
+        contents.sort();
+        contents.dedup();
+        assert_eq!((all, contents.len()), (4, 4));
+    }
+
+    #[test]
     fn the_record_has_the_keys_of_earlier_releases() {
         let text = concat!(
             r#"{"job_id":7,"first_rank":2,"ranks":1,"gpus":["g"],"ttl_ms":3,"grace_ms":4,"open":true,"port":5,"#,

@@ -5,13 +5,17 @@ use std::ffi::{CStr, CString};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use rustix::fs::{Access, access};
+use rustix::fs::{Access, StatVfsMountFlags, access, fstatvfs};
 use rustix::io::{FdFlags, fcntl_setfd};
 
 use super::record::{Attached, Sink};
 use super::sinks::hand_over;
+
+/// Bytes of a script in which the kernel looks for its interpreter.
+const FIRST_LINE: usize = 256;
 
 /// Opens the script, if there is one. Call it before the rank takes on the rights of its user, who may be barred from a
 /// directory above it.
@@ -23,13 +27,25 @@ pub fn open(attached: &Attached) -> io::Result<Option<File>> {
 /// file.
 pub fn program(script: Option<&File>, path: &CStr) -> CString {
     match script {
-        Some(script) if access(path, Access::EXEC_OK).is_err() => {
+        Some(script) if access(path, Access::READ_OK).is_err() => {
             // The interpreter opens it by this name.
             let _ = fcntl_setfd(script, FdFlags::empty());
             CString::new(format!("/proc/self/fd/{}", script.as_raw_fd())).unwrap_or_else(|_| path.to_owned())
         }
         _ => path.to_owned(),
     }
+}
+
+/// What the kernel would execute for a script, if its file system allows no programs (`noexec`). `argv`: of the script itself.
+pub fn by_interpreter(script: &File, program: &CStr, argv: &[CString]) -> Option<Vec<CString>> {
+    fstatvfs(script).ok().filter(|disk| disk.f_flag.contains(StatVfsMountFlags::NOEXEC))?;
+    let mut start = [0; FIRST_LINE];
+    let length = script.read_at(&mut start, 0).ok()?;
+    let line = start[..length].split(|byte| *byte == b'\n').next()?;
+    let named = line.strip_prefix(b"#!").unwrap_or(b"/bin/sh").trim_ascii();
+    // All behind the interpreter's name is one argument.
+    let words = named.splitn(2, u8::is_ascii_whitespace).map(|word| CString::new(word.trim_ascii()).ok());
+    words.chain([Some(program.to_owned())]).chain(argv.iter().skip(1).cloned().map(Some)).collect()
 }
 
 /// What leads to the user's files that take the output.

@@ -34,6 +34,14 @@ struct Page {
 const HELD_BYTES: usize = BYTES - 7 * size_of::<u64>();
 const _: () = assert!(size_of::<Page>() == BYTES);
 
+const UNIQUE: usize = 16;
+
+/// Bytes that keep a file from being equal to another. A program that saves space would make hard links of equal files, and
+/// what is written into one of them would be in all.
+pub(super) fn unique() -> [u8; UNIQUE] {
+    uuid::Uuid::now_v7().into_bytes()
+}
+
 /// How far a rank has come, as its shim reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -82,7 +90,9 @@ impl Control {
     /// an error here and not a SIGBUS later.
     pub fn create(path: &Path, deadline: u64, go: bool) -> io::Result<Self> {
         let mut file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
-        file.write_all(&[0; BYTES])?;
+        let mut bytes = [0; BYTES];
+        bytes[offset_of!(Page, held)..][..UNIQUE].copy_from_slice(&unique());
+        file.write_all(&bytes)?;
         let control = Self::map(&file)?;
         control.page().deadline.store(deadline, Ordering::Relaxed);
         control.page().go.store(u64::from(go), Ordering::Relaxed);

@@ -7,9 +7,9 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
-use std::os::unix::fs::fchown;
-use std::path::Path;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::file_size;
-use super::record::User;
+use super::record::{self, User};
 use super::space::Space;
 
 pub(super) const CHUNK: usize = 64 << 10;
@@ -119,6 +119,7 @@ pub(super) fn write_to(file: &mut File, data: &[u8]) -> (usize, Option<io::Error
 }
 
 pub struct Log {
+    path: PathBuf,
     file: File,
     length: u64,
     /// In bytes; 0 = none.
@@ -138,8 +139,8 @@ pub struct Log {
 impl Log {
     pub fn open(path: &Path, limit: u64) -> io::Result<Self> {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
-        let length = file.metadata()?.len();
-        Ok(Self { file, length, limit, most: u64::MAX, given_back: 0, missing: 0, why: NO_ROOM, closed: false })
+        let (path, length) = (path.to_owned(), file.metadata()?.len());
+        Ok(Self { path, file, length, limit, most: u64::MAX, given_back: 0, missing: 0, why: NO_ROOM, closed: false })
     }
 
     pub fn take(&mut self, data: &[u8]) {
@@ -208,13 +209,26 @@ impl Log {
 
     pub(super) fn close(mut self) {
         self.tell_missing();
+        let _ = self.put_back();
+    }
+
+    /// Writes the log anew if another file has taken its name: a program that saves space makes hard links of logs that are equal
+    /// so far. A log that a person deleted stays deleted.
+    fn put_back(&self) -> io::Result<()> {
+        let own = self.file.metadata()?;
+        if own.nlink() > 0 || !self.path.try_exists()? {
+            return Ok(());
+        }
+        let mut fresh = record::begin(&self.path)?;
+        io::copy(&mut File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?, &mut fresh)?;
+        fchown(&fresh, Some(own.uid()), Some(own.gid()))?;
+        record::settle(&self.path, &fresh, false)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::io::Read;
-    use std::os::unix::fs::MetadataExt;
 
     use super::*;
 
@@ -232,6 +246,22 @@ mod tests {
         output.finish(Duration::from_secs(20));
         assert_eq!(std::fs::read_to_string(path).unwrap(), text);
         drop(writer);
+    }
+
+    #[test]
+    fn logs_that_were_made_one_file_end_apart_and_a_deleted_one_stays_away() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = ["a", "b", "c"].map(|name| dir.path().join(name));
+        let mut logs = paths.each_ref().map(|path| Log::open(path, 0).unwrap());
+        logs.iter_mut().for_each(|log| log.take(b"loading\n"));
+        paths[1..].iter().for_each(|path| std::fs::remove_file(path).unwrap());
+        std::fs::hard_link(&paths[0], &paths[1]).unwrap();
+        for (mut log, last) in logs.into_iter().zip(["1", "2", "3"]) {
+            log.take(last.as_bytes());
+            log.close();
+        }
+        let texts = paths.map(|path| std::fs::read_to_string(path).ok());
+        assert_eq!(texts.each_ref().map(Option::as_deref), [Some("loading\n1"), Some("loading\n2"), None]);
     }
 
     #[test]

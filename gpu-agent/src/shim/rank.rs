@@ -286,6 +286,10 @@ impl Child<'_> {
     /// Returns only on failure.
     fn execute(&self, env: &[CString]) -> nix::Result<Infallible> {
         let program = attached::program(self.script.as_ref(), &self.image.argv[0]);
+        let script = self.script.as_ref();
+        if let Some(argv) = script.and_then(|script| attached::by_interpreter(script, &program, &self.image.argv)) {
+            return execvpe(&argv[0], &argv, env);
+        }
         let (mut left, pause) = BUSY;
         loop {
             match execvpe(&program, &self.image.argv, env) {

@@ -463,7 +463,9 @@ impl Spec {
 
 /// Reserves room for the exit record before the rank starts, so that its end can be recorded on a full disk.
 pub fn reserve(dir: &Path) -> io::Result<()> {
-    begin(&dir.join(EXIT))?.write_all(&[b' '; EXIT_BYTES])
+    let mut bytes = super::control::unique().to_vec();
+    bytes.resize(EXIT_BYTES, b' ');
+    begin(&dir.join(EXIT))?.write_all(&bytes)
 }
 
 impl Ended {

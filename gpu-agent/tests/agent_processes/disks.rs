@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use proto::v1::{DesiredLease, JobBody, LaunchFailed, report_item::What};
+use proto::v1::{Attached, DesiredLease, JobBody, LaunchFailed, report_item::What};
 
 use crate::leader::{Leader, lease, said};
 use crate::site::{Site, signal, until, with_argument, word};
@@ -19,6 +19,7 @@ tests![
     a_disk_without_inodes_is_told_as_such,
     no_job_fills_the_disk_with_its_output,
     an_agent_starts_on_a_full_disk,
+    scripts_run_from_a_disk_that_allows_no_programs,
     a_job_does_not_start_where_its_mount_is_gone_or_read_only,
 ];
 
@@ -116,6 +117,28 @@ impl Small {
 impl Drop for Small {
     fn drop(&mut self) {
         let _ = umount2(self.0.path(), MntFlags::MNT_DETACH);
+    }
+}
+
+async fn scripts_run_from_a_disk_that_allows_no_programs() {
+    let Some(small) = Small::mount("scripts_run_from_a_disk_that_allows_no_programs") else { return };
+    let none: Option<&str> = None;
+    mount(none, small.0.path(), none, MsFlags::MS_REMOUNT | MsFlags::MS_NOEXEC, none).unwrap();
+    let leader = Leader::start().await;
+    let mut site = Site::with("n1", &["root"]).within(small.0.path());
+    site.start(&leader.addr);
+    leader.registered(1).await;
+    for (token, first_line, flags) in
+        [(341, "#! /bin/sh  -u ", "u"), (342, "#!/usr/bin/env sh", ""), (343, "# none", "")]
+    {
+        let script = format!("{first_line}\necho \"${{0##*/}} <$1> $-\"\n");
+        let (argv, attached) = (vec!["job.sh".into(), "a b".into()], Some(Attached { script, ..Default::default() }));
+        leader.set_body(JobBody { job_id: token, argv, attached, ..Default::default() });
+        leader.grant("n1", lease(token), &[]);
+        assert_eq!(leader.exits(token).await[0].exit.as_ref().unwrap().code, 0);
+        let log = site.log(token, 0);
+        let set = log.strip_prefix("job.sh <a b> ").unwrap_or_else(|| panic!("{log}"));
+        assert_eq!(set.matches('u').collect::<String>(), flags);
     }
 }
 
