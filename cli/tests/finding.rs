@@ -53,6 +53,39 @@ fn a_replica_installed_anew_takes_no_jobs_of_its_old_cluster() {
 }
 
 #[test]
+fn a_client_stays_with_the_cluster_that_has_answered_it() {
+    let mut cluster = Cluster::start();
+    let client = proto::Client::new(cluster.servers.clone(), proto::Identity::default());
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let job = || runtime.block_on(client.get_job(proto::v1::GetJobRequest { job_id: 1, ..Default::default() }));
+    assert_eq!(cluster.submit(&["--hold"], "true"), "1");
+    job().expect("its own job");
+    cluster.install_anew(0);
+    let mut command = ares(&["submit", "--hold", "--", "true"]);
+    command.env("ARES_SERVER", &cluster.servers[0]);
+    assert_eq!(run(command).ok().out.trim_end(), "1");
+    assert_eq!(job().expect_err("job 1 is another one there").reason(), proto::reason::CLUSTER_MISMATCH.name);
+}
+
+#[test]
+fn an_agent_of_another_cluster_at_a_machines_address_shows_no_output() {
+    let port = std::net::TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a free port");
+    let with_job = |text: &str| {
+        let mut cluster = Cluster::start();
+        cluster.agent("n1", &["--listen", &port.to_string()]);
+        cluster.ares(&["run", "--", "echo", text]).ok();
+        cluster
+    };
+    let mut ours = with_job("ours");
+    ours.kill_agent("n1");
+    let _theirs = with_job("theirs");
+    let mut command = ares(&["logs", "1"]);
+    command.env("ARES_SERVER", &ours.servers[0]);
+    let ran = run(command);
+    assert!(ran.out.is_empty() && ran.err.contains("belongs to cluster"), "{ran:?}");
+}
+
+#[test]
 fn an_agent_in_the_directory_of_another_clusters_is_told_so() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);

@@ -82,6 +82,8 @@ struct Known {
     /// A leader that other replicas name but that this client can't reach, and when that was noticed.
     unreached: Option<(String, Instant)>,
     members: Option<Members>,
+    /// The cluster that has answered this client, in hex. Its ids of jobs mean other jobs in another one, so the client stays with it.
+    answered: Option<String>,
     /// Addresses that did not answer, and when that was noticed.
     silent: BTreeMap<String, Instant>,
     /// Where the next read begins, so that reads spread over the replicas.
@@ -248,6 +250,9 @@ impl Client {
             // A machine that runs jobs could call with them in the person's name.
             (identity.token, identity.join_token) = (None, None);
         }
+        if let Some(cluster) = known.answered.as_ref().filter(|_| known_only && identity.cluster.is_none()) {
+            identity.cluster = ascii("cluster id", cluster)?;
+        }
         if let Some(members) = known.members.as_ref().filter(|_| known_only)
             && (members.servers.iter().chain(&self.shared.servers)).any(|server| server == addr)
         {
@@ -292,6 +297,14 @@ impl Client {
             && let Some(members) = Members::of(answer)
         {
             self.learn(members);
+        }
+    }
+
+    /// Notes the cluster of the first call that succeeded.
+    fn note_success(&self, answer: &MetadataMap) {
+        let mut known = self.known();
+        if known.answered.is_none() {
+            known.answered = Members::of(answer).map(|members| members.cluster);
         }
     }
 
@@ -344,6 +357,7 @@ pub const MAX_MESSAGE: usize = 16 << 20;
 
 calls! {
     leader_call submit_job(v1::jobs_client::JobsClient<Transport>, v1::SubmitJobRequest) -> v1::SubmitJobReply;
+    leader_call submit_jobs(v1::jobs_client::JobsClient<Transport>, v1::SubmitJobsRequest) -> v1::SubmitJobsReply;
     leader_call cancel_job(v1::jobs_client::JobsClient<Transport>, v1::CancelJobRequest) -> v1::CancelJobReply;
     leader_call cancel_tasks(v1::jobs_client::JobsClient<Transport>, v1::CancelTasksRequest) -> v1::CancelTasksReply;
     leader_call hold_job(v1::jobs_client::JobsClient<Transport>, v1::SteerJobRequest) -> v1::SteerJobReply;

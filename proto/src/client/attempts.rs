@@ -79,6 +79,7 @@ impl<'a> Attempts<'a> {
                     let failure = match self.wait(&addr, answer).await {
                         Ok(Ok(response)) => {
                             self.client.note_answer(&addr, response.metadata());
+                            self.client.note_success(response.metadata());
                             self.client.note_ca(&addr, response.metadata());
                             self.note_leader(addr);
                             return Ok(response.into_inner());
@@ -93,8 +94,9 @@ impl<'a> Attempts<'a> {
     }
 
     fn transport(&self, addr: &str) -> Result<Transport, Error> {
-        // A single given address is trusted as it is; among several, one may belong to another cluster by now.
-        let known_only = self.client.shared.servers.len() > 1 || !self.is_given(addr);
+        // A single given address is trusted until a cluster has answered; among several, one may belong to another cluster by now.
+        let has_answered = self.client.known().answered.is_some();
+        let known_only = has_answered || self.client.shared.servers.len() > 1 || !self.is_given(addr);
         let passed_on = self.to_leader && self.client.needs_relay();
         self.client.transport_to(addr, Role::Replica, passed_on, known_only)
     }
@@ -176,6 +178,8 @@ impl<'a> Attempts<'a> {
 
     /// What follows from the answer of another cluster; `None` if the caller named its own, and so gets the refusal.
     async fn after_stranger(&mut self, addr: &str) -> Option<Event> {
+        // The address may lead to the right cluster again, while this connection stays with the other one.
+        self.client.known().channels.remove(&(addr.to_owned(), Role::Replica));
         if !self.is_given(addr) {
             // A learned address that belongs to another cluster by now: its answer is not for the caller.
             return Some(Event::Stranger);
@@ -186,6 +190,9 @@ impl<'a> Attempts<'a> {
         if self.client.lives_beside(addr).await {
             self.on_stranger.take().iter().for_each(|tell| tell(addr));
             return Some(Event::Stranger);
+        }
+        if self.client.known().answered.is_some() {
+            return None;
         }
         // The known cluster is gone: the given address counts.
         self.client.known().members = None;

@@ -139,6 +139,14 @@ async fn another_cluster_at_a_members_old_address_is_no_answer() {
 }
 
 #[tokio::test]
+async fn no_connection_to_another_cluster_is_kept() {
+    let client = Client::new(vec!["127.0.0.1:1".to_owned()], Identity::new("c0ffee", "").unwrap());
+    let other = |_| Some(crate::error::refusal(reason::CLUSTER_MISMATCH, "another one"));
+    assert_eq!(call(&client, true, other).await.unwrap_err().reason(), reason::CLUSTER_MISMATCH.name);
+    assert!(client.known().channels.is_empty());
+}
+
+#[tokio::test]
 async fn a_replica_without_tls_is_told_though_others_are_down() {
     let client = client(300);
     let plain = || Status::unavailable(format!("tls connect error: {PLAINTEXT}"));
