@@ -10,7 +10,7 @@ use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, Identity, error, names, reason, v1};
 use statemachine::command::{Command, LaunchFault, NodeOut, PartReport, RegisterNode, Report, ReportItem};
 use statemachine::fit::RENAMED;
-use statemachine::record::{Node, NodeAdmin, PartState};
+use statemachine::record::{Gpu, Node, NodeAdmin, PartState};
 use statemachine::{NodeId, State, Token};
 use tonic::{Code, Status};
 use trust::Tls;
@@ -57,9 +57,15 @@ fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &Found) -> 
     let same_boot = older.boot_id == newer.boot_id;
     // Two agents of one boot can't use one directory at once.
     let is_itself = same_boot && older.machine_id == newer.machine_id;
+    // A hypervisor starts a virtual machine that it can't reach on another host, while the first one may still run.
+    let is_kept = |gpu: &Gpu| newer.gpus.iter().any(|has| has.uuid == gpu.uuid);
+    let is_elsewhere = !same_boot && !older.gpus.is_empty() && !older.gpus.iter().any(is_kept);
     match found {
-        Found::Agent { instance: theirs, .. } if !instance.is_empty() && theirs == instance => Ruling::Takes,
+        Found::Agent { instance: theirs, .. } if !is_elsewhere && !instance.is_empty() && theirs == instance => {
+            Ruling::Takes
+        }
         Found::Agent { machine, boot, .. } if *machine == older.machine_id && *boot == older.boot_id => Ruling::Refused,
+        Found::Agent { .. } | Found::Closed if is_elsewhere => Ruling::Waits,
         // The older agent is gone: its machine is up, and nothing or another agent listens at its address.
         Found::Agent { .. } | Found::Closed
             if same_boot || names::host(&older.address) == names::host(&newer.address) =>
@@ -361,6 +367,23 @@ mod tests {
         assert_eq!(rule(&copy, Found::Closed), Takes);
         let another = RegisterNode { machine_id: [5; 16], ..first };
         assert_eq!(rule(&copy, agent(&another, 5)), Takes, "the port is another agent's by now");
+    }
+
+    #[test]
+    fn a_machine_that_boots_with_other_gpus_may_still_run_with_its_old_ones() {
+        let mut world = World::new();
+        let first = machine("n1", 1, 2);
+        let (id, _) = world.register(first.clone());
+        let older = world.state.nodes.get(&id).unwrap().value.clone();
+        let rule = |boot_id, gpus: &[_]| {
+            let newer = RegisterNode { boot_id, gpus: gpus.to_vec(), ..first.clone() };
+            judge(&older, &newer, &[2; 16], &Found::Closed)
+        };
+        let others = machine("n1", 2, 2).gpus;
+        assert_eq!(rule([9; 16], &others), Ruling::Waits);
+        assert_eq!(rule([9; 16], &[]), Ruling::Waits);
+        assert_eq!(rule([9; 16], &first.gpus[1..]), Ruling::Takes, "one GPU was taken out");
+        assert_eq!(rule(first.boot_id, &others), Ruling::Takes, "the GPUs were cut into slices");
     }
 
     #[test]
