@@ -48,7 +48,9 @@ pub fn marked(job: &v1::Job, silent: &Silent) -> String {
 /// Warnings about the job's silent machines, a line each.
 fn told(job: &v1::Job, silent: &Silent) -> Vec<String> {
     let line = |part: &v1::PlacedPart| {
-        let since = silent.get(&part.node)?.map(|ms| format!(" for {}", span(i64::try_from(ms).unwrap_or(i64::MAX))));
+        // A leader knows nothing of the time before its term.
+        let since =
+            silent.get(&part.node)?.map(|ms| format!(" for at least {}", span(i64::try_from(ms).unwrap_or(i64::MAX))));
         Some(format!(
             "{} has not been heard{}: whether the job still runs there is not known. If that machine is dead, ares node confirm-dead {} lets \
              the job start elsewhere at once.",
