@@ -5,12 +5,13 @@ use std::error::Error;
 use std::fmt::Write;
 use std::path::Path;
 
-const FILES: [&str; 15] = [
+const FILES: &[&str] = &[
     "common",
     "jobs",
     "keyspace",
     "locks",
     "metrics",
+    "overview",
     "cluster",
     "agents",
     "agentlogs",

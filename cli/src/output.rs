@@ -131,7 +131,7 @@ fn fitted(mut rows: Vec<Vec<String>>, width: Option<usize>) -> Vec<String> {
 }
 
 /// One line a row, whatever its width.
-fn aligned(rows: &[Vec<String>]) -> Vec<String> {
+pub fn aligned(rows: &[Vec<String>]) -> Vec<String> {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     rows.iter().for_each(|row| {
@@ -145,7 +145,7 @@ fn aligned(rows: &[Vec<String>]) -> Vec<String> {
 }
 
 /// Lines of at most `room` characters, broken between words where they allow it.
-fn wrapped(text: &str, room: usize) -> Vec<String> {
+pub fn wrapped(text: &str, room: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {

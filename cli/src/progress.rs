@@ -9,6 +9,9 @@ use crate::output::{TO_END, clear, replace, visible};
 /// Erases the rest of the screen; goes to the first line.
 const ALL_BELOW: &str = "\x1b[J";
 const HOME: &str = "\x1b[H";
+/// What the terminal does with lines that are too long.
+const ALL_CUT: &str = "\x1b[?7l";
+const ALL_WRAPPED: &str = "\x1b[?7h";
 
 /// A line on stderr, for as long as this value lives.
 pub struct Progress {
@@ -77,6 +80,14 @@ impl Screen {
         out.write_all(drawn(lines, size()).as_bytes())?;
         out.flush()
     }
+
+    /// The same for lines that have colours, and whose users' text is [`visible`] already. The terminal cuts long ones.
+    pub fn paint(&self, lines: &[String]) -> io::Result<()> {
+        let lines: Vec<String> = lines.iter().map(|line| format!("{TO_END}{line}")).collect();
+        let mut out = io::stdout().lock();
+        write!(out, "{HOME}{ALL_CUT}{}{ALL_WRAPPED}{ALL_BELOW}", lines.join("\r\n"))?;
+        out.flush()
+    }
 }
 
 impl Drop for Screen {
@@ -91,7 +102,7 @@ fn is_shown(is_terminal: bool) -> bool {
 }
 
 /// Columns and rows.
-fn size() -> (usize, usize) {
+pub fn size() -> (usize, usize) {
     let known = rustix::termios::tcgetwinsize(io::stderr()).or_else(|_| rustix::termios::tcgetwinsize(io::stdout()));
     let of = |known: u16, usual: usize| if known == 0 { usual } else { known.into() };
     known.map_or((80, 24), |size| (of(size.ws_col, 80), of(size.ws_row, 24)))

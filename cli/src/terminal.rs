@@ -34,7 +34,7 @@ fn before() -> MutexGuard<'static, Option<Termios>> {
 }
 
 /// A shell stops commands in the background that use its terminal.
-fn is_in_front() -> bool {
+pub fn is_in_front() -> bool {
     !tcgetpgrp(io::stdin()).is_ok_and(|group| group != getpgrp())
 }
 
@@ -60,7 +60,7 @@ pub fn describe(env: &mut HashMap<String, String>) {
 }
 
 /// From now on each key goes to the command as it is typed. Only SIGKILL ends this process without [`give_back`].
-fn take() -> io::Result<()> {
+pub fn take() -> io::Result<()> {
     static AT_EXIT: Once = Once::new();
     extern "C" fn at_exit() {
         give_back();

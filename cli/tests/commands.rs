@@ -7,6 +7,7 @@ mod cluster;
 mod completion;
 mod containers;
 mod cuts;
+mod dashboard;
 mod devices;
 mod docs;
 mod exit_codes;

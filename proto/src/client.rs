@@ -359,6 +359,7 @@ calls! {
     read_call list_tasks(v1::jobs_client::JobsClient<Transport>, v1::ListTasksRequest) -> v1::ListTasksReply;
     read_call watch_job(v1::jobs_client::JobsClient<Transport>, v1::WatchJobRequest) -> tonic::Streaming<v1::Job>;
     read_call permit_steps(v1::jobs_client::JobsClient<Transport>, v1::PermitStepsRequest) -> v1::PermitStepsReply;
+    read_call get_overview(v1::overviews_client::OverviewsClient<Transport>, v1::GetOverviewRequest) -> v1::Overview;
     read_call get(v1::keyspace_client::KeyspaceClient<Transport>, v1::GetRequest) -> v1::GetReply;
     read_call watch(v1::keyspace_client::KeyspaceClient<Transport>, v1::WatchRequest) -> tonic::Streaming<v1::WatchReply>;
     leader_call open_session(v1::locks_client::LocksClient<Transport>, v1::OpenSessionRequest) -> v1::OpenSessionReply;

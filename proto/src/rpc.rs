@@ -60,6 +60,7 @@ impl Rpc {
             | Rpc::JobsListTasks
             | Rpc::JobsWatchJob
             | Rpc::JobsWhyJob
+            | Rpc::OverviewsGetOverview
             | Rpc::KeyspaceGet
             | Rpc::KeyspaceWatch
             | Rpc::ClusterListNodes

@@ -14,7 +14,7 @@ use tower::Service;
 use tower::util::BoxCloneSyncService;
 use trust::Met;
 
-use crate::routes;
+use crate::{dashboard, routes};
 
 /// Requests of a replica that wait for news at a time: event streams, and those that wait for the end of a job.
 const WAITING: usize = 1_000;
@@ -45,11 +45,18 @@ pub struct Door<S> {
 pub(crate) struct House {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) waiting: Arc<Semaphore>,
+    pub(crate) pages: Arc<dashboard::Kept>,
+}
+
+impl House {
+    pub(crate) fn new(host: Arc<dyn Host>) -> Self {
+        Self { host, waiting: Arc::new(Semaphore::new(WAITING)), pages: Arc::default() }
+    }
 }
 
 impl<S> Door<S> {
     pub fn new(inner: S, host: Arc<dyn Host>) -> Self {
-        Self { inner, house: House { host, waiting: Arc::new(Semaphore::new(WAITING)) } }
+        Self { inner, house: House::new(host) }
     }
 }
 

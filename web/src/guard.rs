@@ -33,16 +33,20 @@ pub(crate) fn check_site(host: &dyn Host, parts: &Parts) -> Result<(), Problem> 
 /// Refuses changes from other machines in an open cluster, which believes each caller: many programs can be brought to send
 /// an HTTP request, and few to speak gRPC.
 pub(crate) fn check_change(host: &dyn Host, parts: &Parts) -> Result<(), Problem> {
-    let from = parts.extensions.get::<Met>().and_then(|met| met.from).map(|from| from.ip().to_canonical());
-    let own = host_of(&host.address()).parse::<IpAddr>().ok().map(|own| own.to_canonical());
-    let is_near = from.is_none_or(|from| from.is_loopback() || Some(from) == own);
-    if host.is_secure() || is_near || [Method::GET, Method::HEAD].contains(&parts.method) {
+    if [Method::GET, Method::HEAD].contains(&parts.method) || may_change(host, parts) {
         return Ok(());
     }
     Err(refused("this cluster is open: over HTTP, other machines than the replica's own may only read".to_owned()))
 }
 
-fn refused(what: String) -> Problem {
+pub(crate) fn may_change(host: &dyn Host, parts: &Parts) -> bool {
+    let from = parts.extensions.get::<Met>().and_then(|met| met.from).map(|from| from.ip().to_canonical());
+    let own = host_of(&host.address()).parse::<IpAddr>().ok().map(|own| own.to_canonical());
+    let is_near = from.is_none_or(|from| from.is_loopback() || Some(from) == own);
+    host.is_secure() || is_near
+}
+
+pub(crate) fn refused(what: String) -> Problem {
     Problem::new(StatusCode::FORBIDDEN, reason::HTTP_REFUSED, what)
 }
 

@@ -7,12 +7,14 @@
 mod answer;
 mod asked;
 mod calls;
+pub mod dashboard;
 mod document;
 mod door;
 mod events;
 mod guard;
 mod jobs;
 mod lists;
+pub mod look;
 mod problem;
 mod routes;
 mod schema;

@@ -10,7 +10,7 @@ use crate::calls::{Calls, Inside};
 use crate::document::{DOCUMENT, operation};
 use crate::door::House;
 use crate::problem::Problem;
-use crate::{answer, events, guard, jobs, lists};
+use crate::{answer, dashboard, events, guard, jobs, lists};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
@@ -70,8 +70,12 @@ pub(crate) async fn respond(inside: Inside, house: House, request: Request<Body>
 }
 
 async fn answered(inside: Inside, house: House, request: Request<Body>) -> Result<Response<Body>, Problem> {
-    let (parts, body) = request.into_parts();
+    let (mut parts, body) = request.into_parts();
     guard::check_site(&*house.host, &parts)?;
+    dashboard::show_cookie(&*house.host, &mut parts);
+    if let Some(page) = dashboard::Route::of(&parts.method, parts.uri.path()) {
+        return Ok(dashboard::respond(page, inside, &house, parts, body).await);
+    }
     guard::check_change(&*house.host, &parts)?;
     let Found { route, operation, path } = find(&parts.method, parts.uri.path())?;
     let parameters = asked::parameters(operation, &path, parts.uri.query().unwrap_or_default())?;
@@ -159,7 +163,7 @@ mod tests {
         assert_eq!((found.route, found.path), (Route::ShowNode, vec![("name".to_owned(), "n 1".to_owned())]));
         assert_eq!(find(&Method::HEAD, "/livez").map(|found| found.route).ok(), Some(Route::IsLive));
         for (method, path, status) in [
-            (Method::GET, "/", StatusCode::NOT_FOUND),
+            (Method::GET, "/v1", StatusCode::NOT_FOUND),
             (Method::GET, "/v1/nodes/", StatusCode::NOT_FOUND),
             (Method::GET, "/v1/jobs/7/", StatusCode::NOT_FOUND),
             (Method::DELETE, "/v1/jobs", StatusCode::METHOD_NOT_ALLOWED),

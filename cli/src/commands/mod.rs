@@ -27,6 +27,7 @@ mod login;
 mod logs;
 mod man;
 mod node;
+mod open;
 mod partition;
 mod people;
 mod policy;
@@ -43,6 +44,7 @@ mod steer;
 mod submit;
 mod tenant;
 mod token;
+mod top;
 mod topology;
 mod update;
 mod verify;
@@ -100,6 +102,10 @@ pub enum Command {
     Why(OneJob),
     /// Jobs that wait and run, in the order in which the planner looks at them
     Queue(queue::Args),
+    /// The cluster at a glance: a sentence, the map of its GPUs and the queue, drawn anew until you press q
+    Top(top::Args),
+    /// Show the dashboard in this machine's browser, with your login
+    Open(open::Args),
     /// Tenants: groups of users, with their shares, guarantees and limits
     Tenant(tenant::Args),
     /// Named priorities, and which tenants may use them
@@ -235,6 +241,8 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Show(args) => show::run(args, global),
         Command::Why(args) => why::run(args, global),
         Command::Queue(args) => queue::run(args, global),
+        Command::Top(args) => top::run(args, global),
+        Command::Open(args) => open::run(args, global),
         Command::Tenant(args) => tenant::run(args, global),
         Command::Priority(args) => priority::run(args, global),
         Command::License(args) => license::run(args, global),

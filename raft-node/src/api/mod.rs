@@ -19,6 +19,7 @@ mod locks;
 mod metrics;
 mod notes;
 mod operate;
+mod overview;
 mod people;
 mod permits;
 pub mod refusals;
@@ -71,6 +72,7 @@ pub struct Api {
     pub touch: Touch,
     tables: Tables,
     outlooks: why::Outlooks,
+    overviews: overview::Overviews,
     silence: silence::Silence,
     refusals: refusals::Refusals,
     readings: permits::Readings,
@@ -94,6 +96,7 @@ impl Api {
             touch: Touch::default(),
             tables,
             outlooks,
+            overviews: Default::default(),
             silence,
             refusals,
             readings,

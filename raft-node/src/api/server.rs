@@ -19,6 +19,7 @@ use proto::v1::jobs_server::JobsServer;
 use proto::v1::keyspace_server::KeyspaceServer;
 use proto::v1::locks_server::LocksServer;
 use proto::v1::metrics_server::MetricsServer;
+use proto::v1::overviews_server::OverviewsServer;
 use proto::v1::people_server::PeopleServer;
 use proto::v1::reservations_server::ReservationsServer;
 use proto::v1::tenants_server::TenantsServer;
@@ -68,7 +69,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
     let incoming = callers::incoming(listener, SHARE, api.replica.tls()).map_ok(Accepted::new);
-    let roll = api.roll.clone();
+    let (roll, trend) = (api.roll.clone(), api.clone().note_trend());
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
     let auth = if api.replica.is_secure() { auth.proving(api.replica.clone()) } else { auth };
     let relayed = Arc::new(api.clone());
@@ -85,6 +86,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .http2_keepalive_interval(Some(KEEP_ALIVE))
         .http2_keepalive_timeout(Some(KEEP_ALIVE))
         .add_service(JobsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(OverviewsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KeyspaceServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(LocksServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(MetricsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
@@ -102,7 +104,10 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .add_service(AuthServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(AgentsServer::new(api).max_decoding_message_size(MAX_REQUEST));
     let task = tokio::spawn(server.serve_with_incoming_shutdown(incoming, async {
-        let _ = stopped.await;
+        tokio::select! {
+            _ = stopped => {}
+            () = trend => {}
+        }
     }));
     Ok(Served { addr, stop: Some(stop), task })
 }

@@ -21,6 +21,8 @@ const FRESH: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_millis(500);
 /// Age from which the leader's last answer is ignored.
 const WORTHLESS: Duration = Duration::from_secs(15);
+/// A leader that heard no majority for so long may have been replaced.
+const DEPOSED_MS: u64 = 5_000;
 
 /// A follower's knowledge of silent machines and planned starts.
 #[derive(Clone, Default)]
@@ -100,6 +102,15 @@ impl Api {
         }
         let known = self.silence.known();
         if known.holds() { known.unheard.clone() } else { removed(state) }
+    }
+
+    /// Whether this replica is a leader that a majority answers, or has lately heard from a leader.
+    pub(super) fn is_in_touch(&self) -> bool {
+        let metrics = self.replica.metrics();
+        match self.board.context() {
+            Some(_) => metrics.quorum_silent_ms.unwrap_or_default() < DEPOSED_MS,
+            None => metrics.leader.is_some() && self.silence.known().holds(),
+        }
     }
 
     /// What the leader's planner remembers of its last cycle, if this replica knows it.

@@ -4,7 +4,6 @@
 
 mod experiment;
 mod page;
-mod plots;
 mod report;
 mod slurm;
 

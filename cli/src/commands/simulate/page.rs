@@ -3,32 +3,11 @@
 
 use trace_simulator::course::{Course, Figures};
 use trace_simulator::trace::Trace;
+use web::look::STYLE;
+use web::look::plots::{Axis, Series, bars, escaped, lines, rounded_up};
 
 use super::experiment::{Experiment, Made};
-use super::plots::{Axis, Series, bars, escaped, lines, rounded_up};
 use super::report::grouped;
-
-pub(super) const STYLE: &str = "\
-:root{color-scheme:light dark;--ink:#1d2330;--soft:#667085;--grid:#e7e9ee;--paper:#fff;--card:#fafbfc}
-@media(prefers-color-scheme:dark){:root{--ink:#e8eaf0;--soft:#98a1b3;--grid:#2b3140;--paper:#12151c;--card:#181c25}}
-body{font:15px/1.5 system-ui,sans-serif;color:var(--ink);background:var(--paper);max-width:1120px;margin:2.5rem auto;padding:0 1.25rem}
-h1{font-size:1.5rem;margin:0}header p{color:var(--soft);margin:.25rem 0 1.75rem}
-.wide{overflow-x:auto}table{border-collapse:collapse;width:100%;margin-bottom:1.5rem;font-variant-numeric:tabular-nums}
-th,td{text-align:right;padding:.4rem .7rem;border-bottom:1px solid var(--grid);white-space:nowrap}
-th:first-child,td:first-child{text-align:left}th{color:var(--soft);font-weight:500;font-size:.85rem}
-td.best{font-weight:650}
-main{display:grid;grid-template-columns:repeat(12,1fr);gap:1rem}
-figure{grid-column:span 6;margin:0;padding:1rem 1.1rem;background:var(--card);border:1px solid var(--grid);border-radius:10px}
-figure.small{grid-column:span 4}@media(max-width:860px){figure,figure.small{grid-column:span 12}}
-figcaption{color:var(--soft);font-size:.9rem;margin-bottom:.5rem}figcaption b{color:var(--ink);font-weight:600}
-p.y{margin:0;color:var(--soft);font-size:.75rem}svg{width:100%;height:auto;display:block;font:17px system-ui,sans-serif}.small svg{font-size:12px}
-.grid{stroke:var(--grid)}.axis{stroke:var(--soft)}.tick,.label{fill:var(--soft)}.value{fill:var(--ink)}
-.line{fill:none;stroke:var(--c);stroke-width:2;stroke-linejoin:round}.bar{fill:var(--c)}
-.legend{margin:.4rem 0 0;font-size:.85rem}.legend span{margin-right:1rem;white-space:nowrap}
-.legend i{display:inline-block;width:.8rem;height:.8rem;border-radius:3px;background:var(--c);margin-right:.35rem;vertical-align:-1px}
-.s0{--c:#2f6fde}.s1{--c:#e07b00}.s2{--c:#1a9a78}.s3{--c:#c2418f}.s4{--c:#8a63d2}
-.s5{--c:#b59b00}.s6{--c:#0e9bbd}.s7{--c:#d1433f}.s8{--c:#6b7a90}.s9{--c:#5a9e1f}
-footer{color:var(--soft);font-size:.85rem;margin-top:1.5rem}";
 
 /// Points along the time axis.
 const MOMENTS: usize = 180;

@@ -1,6 +1,7 @@
 //! The results as a table and as JSON. Times are seconds with three decimals.
 
 use serde_json::{Map, Value, json};
+pub(super) use web::look::grouped;
 
 use super::experiment::{Experiment, Made, Tried};
 use crate::output;
@@ -135,19 +136,6 @@ fn cells(result: &Tried) -> Vec<String> {
         cells.push(format!("{:.2} %", shortfall as f64 / 100.0));
     }
     cells
-}
-
-/// `1,234,567`.
-pub(super) fn grouped(value: u64) -> String {
-    let digits = value.to_string();
-    let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
 }
 
 #[cfg(test)]

@@ -75,6 +75,21 @@ impl Api {
         Ok((jobs, at))
     }
 
+    /// Up to `limit` jobs that have machines, and as many that wait, each with the page that follows them.
+    pub(in crate::api) fn heads(
+        &self,
+        list: &List<'_>,
+        limit: usize,
+        outlook: &Arc<Outlook>,
+    ) -> [(Vec<v1::Job>, String); 2] {
+        let running = (Cursor::Leased(Token(0)), limit.min(list.state.leases.len()));
+        [running, (Cursor::Queued { last: JobId(0), told: 0 }, limit)].map(|(from, limit)| {
+            // Only history can be unread, and these jobs are in memory.
+            let (jobs, next) = self.page(list, from, limit, outlook).unwrap_or((Vec::new(), Cursor::End));
+            (jobs, next.to_string())
+        })
+    }
+
     /// One section of the list from the cursor on: appends jobs up to a number, and says where to go on. `room`: so many
     /// are looked at.
     fn fill(

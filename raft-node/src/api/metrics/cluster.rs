@@ -3,14 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use proto::v1::GpuState;
 use scheduling::Outlook;
 use scheduling::explain::held;
-use statemachine::record::{GpuHealth, NodeAdmin};
+use statemachine::record::NodeAdmin;
 use statemachine::state::TimerKind;
 use statemachine::{GpuTypeId, NodeId, State};
 
 use super::page::{Kind, Page};
 use crate::api::cluster::hidden;
+use crate::api::overview::gpu_states;
 
 /// Top tenants that have series of their own, the oldest first. The others share one.
 const TENANTS: usize = 50;
@@ -18,8 +20,7 @@ const OTHERS: &str = "other";
 
 type Counts<K> = BTreeMap<K, u64>;
 
-/// `outlook`: of this state, or of a slightly older one.
-pub(super) fn tell(page: &mut Page, state: &State, unheard: &BTreeSet<NodeId>, outlook: &Outlook) {
+pub(super) fn tell(page: &mut Page, state: &State, unheard: &BTreeSet<NodeId>) {
     use Kind::Gauge;
     let (nodes, gpus) = machines(state, unheard);
     let word = |(word, count): (&str, u64)| ([word.to_owned()], count as f64);
@@ -30,12 +31,17 @@ pub(super) fn tell(page: &mut Page, state: &State, unheard: &BTreeSet<NodeId>, o
     let help = "GPUs: held by a job, free, set aside by a reservation, sick, or on a machine that is out or silent.";
     page.by(Gauge, "ares_gpus", help, ["type", "state"], gpus);
     page.by(Gauge, "ares_jobs", "Jobs that have machines.", ["state"], attempts(state).into_iter().map(word));
-    let help = "Jobs that wait, by the code of the reason; an array counts once.";
-    page.by(Gauge, "ares_pending_jobs", help, ["reason"], reasons(state, outlook).into_iter().map(word));
     let help = "Time since the submission of the oldest job that waits for machines.";
     page.one(Gauge, "ares_oldest_pending_seconds", help, oldest_s(state));
     page.one(Gauge, "ares_leases", "Attempts that hold machines.", state.leases.len() as f64);
     page.by(Gauge, "ares_tenant_gpus", "GPUs of a top tenant and those below it.", ["tenant", "kind"], tenants(state));
+}
+
+/// `outlook`: of this state, or of a slightly older one.
+pub(super) fn tell_reasons(page: &mut Page, state: &State, outlook: &Outlook) {
+    let counts = reasons(state, outlook).into_iter().map(|(code, count)| ([code.to_owned()], count as f64));
+    let help = "Jobs that wait, by the code of the reason; an array counts once.";
+    page.by(Kind::Gauge, "ares_pending_jobs", help, ["reason"], counts);
 }
 
 /// Machines by state, and their GPUs by type and state.
@@ -44,31 +50,36 @@ fn machines(state: &State, unheard: &BTreeSet<NodeId>) -> (Counts<&'static str>,
     let mut nodes = BTreeMap::from(["ready", "out", "silent"].map(|word| (word, 0)));
     let (mut gpus, hidden): (Counts<_>, _) = (BTreeMap::new(), hidden(state, unheard));
     for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
-        let node = &node.value;
+        let (node, is_silent) = (&node.value, unheard.contains(id));
         let word = match &node.admin {
-            _ if unheard.contains(id) => "silent",
+            _ if is_silent => "silent",
             NodeAdmin::Out { .. } => "out",
             NodeAdmin::Ready => "ready",
         };
         *nodes.entry(word).or_default() += 1;
-        let free = state.allocs.get(id).map_or(u128::MAX, |alloc| alloc.free_gpus);
-        let is_set_aside = state.reserved_on(*id).any(|(_, window)| window.begun.is_some());
-        for (slot, gpu) in node.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present()) {
-            let word = match word {
-                _ if free >> slot & 1 == 0 => "held",
-                "ready" if gpu.health != GpuHealth::Ok => "sick",
-                "ready" if is_set_aside => "set_aside",
-                "ready" => "free",
-                away => away,
-            };
-            *gpus.entry((gpu.gpu_type, word)).or_default() += 1;
+        for (gpu, its) in node.gpus.iter().zip(gpu_states(state, *id, node, is_silent)) {
+            *gpus.entry((gpu.gpu_type, its)).or_default() += 1;
         }
     }
+    let mut gpus: Counts<_> =
+        gpus.into_iter().filter_map(|((of, its), count)| Some(((of, word(its)?), count))).collect();
     let types: BTreeSet<GpuTypeId> = gpus.keys().map(|(of, _)| *of).collect();
     for key in types.into_iter().flat_map(|of| [(of, "held"), (of, "free")]) {
         gpus.entry(key).or_default();
     }
     (nodes, gpus)
+}
+
+fn word(state: GpuState) -> Option<&'static str> {
+    Some(match state {
+        GpuState::Gone => return None,
+        GpuState::Held => "held",
+        GpuState::Silent => "silent",
+        GpuState::Out => "out",
+        GpuState::Sick => "sick",
+        GpuState::SetAside => "set_aside",
+        GpuState::Free => "free",
+    })
 }
 
 fn attempts(state: &State) -> Counts<&'static str> {

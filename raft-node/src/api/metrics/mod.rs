@@ -3,6 +3,7 @@
 
 mod cluster;
 mod page;
+mod reasons;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,8 +20,6 @@ use page::{Kind, Page};
 /// The cluster's figures are reused for this time, and for `REST` times as long as they took.
 const FRESH: Duration = Duration::from_secs(1);
 const REST: u32 = 20;
-/// Age up to which the reasons of waiting jobs are reused. Finding them plans a whole cycle.
-const REASONS: Duration = Duration::from_secs(10);
 
 /// What this process counts, and the last figures of the cluster. Clones share them.
 #[derive(Clone, Default)]
@@ -31,6 +30,7 @@ struct Kept {
     submissions: AtomicU64,
     /// Locked while they are made: other readers wait for them.
     of_cluster: Mutex<Option<Made>>,
+    reasons: reasons::Reasons,
 }
 
 struct Made {
@@ -52,7 +52,8 @@ impl v1::metrics_server::Metrics for Api {
         self.tell_of_replica(&mut page);
         let mut text = page.text();
         if let Some(context) = self.board.context() {
-            text.push_str(&self.figures_of_cluster(&context).await?);
+            let (figures, reasons) = tokio::join!(self.figures_of_cluster(&context), self.reasons(&context));
+            text.extend([figures?, reasons]);
         }
         Ok(Response::new(v1::ScrapeReply { text }))
     }
@@ -114,14 +115,13 @@ impl Api {
             return Ok(made.text.clone());
         }
         let state = self.state_now();
-        let outlook = self.outlook(&state, REASONS).await?;
         let unheard = context.unheard(&state);
         let mut page = Page::default();
         self.tell_of_others(&mut page);
         let began = Instant::now();
         // Off the threads that serve calls: there may be a hundred thousand jobs.
         let told = tokio::task::spawn_blocking(move || {
-            cluster::tell(&mut page, &state, &unheard, &outlook);
+            cluster::tell(&mut page, &state, &unheard);
             page.text()
         });
         let text = told.await.map_err(|error| Status::internal(format!("the figures were not made: {error}")))?;

@@ -1,10 +1,11 @@
 //! The comparison as one self-contained HTML page, which explains itself. It has no script and loads nothing.
 
 use trace_simulator::slurm::{Compared, Comparison, Group, GroupBy};
+use web::look::STYLE;
+use web::look::plots::{Axis, Series, escaped, lines, rounded_up};
 
 use super::report::{ASSUMED, about, cells, change, extremes, heads, told, totals, unit};
-use crate::commands::simulate::page::{STYLE, days, distribution, longest, means, percent, span};
-use crate::commands::simulate::plots::{Axis, Series, escaped, lines, rounded_up};
+use crate::commands::simulate::page::{days, distribution, longest, means, percent, span};
 use crate::commands::simulate::report::grouped;
 
 /// Beside the style of all pages.

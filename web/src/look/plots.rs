@@ -4,7 +4,7 @@
 use std::fmt::Write;
 
 /// The number of colour classes in the page.
-pub(super) const COLOURS: usize = 10;
+pub const COLOURS: usize = 10;
 
 const WIDTH: f64 = 720.0;
 const HEIGHT: f64 = 340.0;
@@ -13,7 +13,7 @@ const RIGHT: f64 = 16.0;
 const TOP: f64 = 12.0;
 const BOTTOM: f64 = 56.0;
 
-pub(super) struct Axis {
+pub struct Axis {
     pub label: String,
     pub from: f64,
     pub to: f64,
@@ -22,7 +22,7 @@ pub(super) struct Axis {
     pub write: fn(f64) -> String,
 }
 
-pub(super) struct Series {
+pub struct Series {
     pub name: String,
     pub points: Vec<(f64, f64)>,
 }
@@ -53,13 +53,13 @@ fn nice_step(least: f64) -> f64 {
 }
 
 /// The end of an axis that begins at 0 and has room for `most`.
-pub(super) fn rounded_up(most: f64) -> f64 {
+pub fn rounded_up(most: f64) -> f64 {
     let step = nice_step(most.max(1e-9) / 5.0);
     (most / step).ceil().max(1.0) * step
 }
 
 /// A figure with a head, lines and a legend.
-pub(super) fn lines(head: &str, about: &str, x: &Axis, y: &Axis, series: &[Series]) -> String {
+pub fn lines(head: &str, about: &str, x: &Axis, y: &Axis, series: &[Series]) -> String {
     let mut svg = String::new();
     let across = |value: f64| LEFT + x.part(value) * (WIDTH - LEFT - RIGHT);
     let down = |value: f64| TOP + (1.0 - y.part(value)) * (HEIGHT - TOP - BOTTOM);
@@ -118,7 +118,7 @@ pub(super) fn lines(head: &str, about: &str, x: &Axis, y: &Axis, series: &[Serie
 }
 
 /// One bar per name, from 0, with its value formatted by `write`.
-pub(super) fn bars(head: &str, about: &str, values: &[(String, f64)], write: fn(f64) -> String) -> String {
+pub fn bars(head: &str, about: &str, values: &[(String, f64)], write: fn(f64) -> String) -> String {
     const ROW: f64 = 26.0;
     const NAMES: f64 = 104.0;
     const NUMBERS: f64 = 84.0;
@@ -153,7 +153,7 @@ pub(super) fn bars(head: &str, about: &str, values: &[(String, f64)], write: fn(
     )
 }
 
-pub(super) fn escaped(text: &str) -> String {
+pub fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
 

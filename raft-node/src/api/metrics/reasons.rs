@@ -1,0 +1,76 @@
+//! The counts of waiting jobs by their reasons. Finding them plans a whole cycle and looks at each held job, which in a
+//! large cluster takes longer than a scrape may. So they are counted beside the scrape, and if that is not done in time, it
+//! gets the counts that the scrape before it asked for.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use super::page::Page;
+use super::{FRESH, cluster};
+use crate::api::Api;
+use crate::leader::LeaderContext;
+
+/// Age up to which the outlook is reused.
+const OUTLOOK: Duration = Duration::from_secs(10);
+/// Counts are reused for so many times as long as they took, up to that age.
+const REST: u32 = 50;
+/// How long a scrape waits for new counts if it has earlier ones.
+const PATIENCE: Duration = Duration::from_millis(20);
+/// Age from which counts are not told: twice Prometheus' default time between two scrapes.
+const WORTHLESS: Duration = Duration::from_secs(120);
+
+#[derive(Default)]
+pub(super) struct Reasons {
+    /// Locked while they are counted.
+    counting: Arc<tokio::sync::Mutex<()>>,
+    last: Mutex<Option<Counted>>,
+}
+
+#[derive(Clone)]
+struct Counted {
+    text: String,
+    term: u64,
+    at: Instant,
+    took: Duration,
+}
+
+impl Reasons {
+    fn last(&self) -> MutexGuard<'_, Option<Counted>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn of_term(&self, term: u64) -> Option<Counted> {
+        self.last().clone().filter(|last| last.term == term && last.at.elapsed() < WORTHLESS)
+    }
+}
+
+impl Api {
+    /// Their lines of the page; none if they can't be counted.
+    pub(super) async fn reasons(&self, context: &LeaderContext) -> String {
+        let (reasons, term) = (&self.figures.0.reasons, context.leadership.term);
+        let last = reasons.of_term(term);
+        let is_due = last.as_ref().is_none_or(|last| last.at.elapsed() > (last.took * REST).clamp(FRESH, OUTLOOK));
+        if is_due && let Ok(counting) = reasons.counting.clone().try_lock_owned() {
+            let api = self.clone();
+            tokio::spawn(async move {
+                api.count_reasons(term).await;
+                drop(counting);
+            });
+        }
+        let patience = if last.is_some() { PATIENCE } else { WORTHLESS };
+        let _ = tokio::time::timeout(patience, reasons.counting.lock()).await;
+        reasons.of_term(term).map(|last| last.text).unwrap_or_default()
+    }
+
+    async fn count_reasons(&self, term: u64) {
+        let state = self.state_now();
+        let Ok(outlook) = self.outlook(&state, OUTLOOK).await else { return };
+        let counted = tokio::task::spawn_blocking(move || {
+            let (mut page, began) = (Page::default(), Instant::now());
+            cluster::tell_reasons(&mut page, &state, &outlook);
+            Counted { text: page.text(), term, at: Instant::now(), took: began.elapsed() }
+        });
+        let counted = counted.await.ok();
+        *self.figures.0.reasons.last() = counted;
+    }
+}

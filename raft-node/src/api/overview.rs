@@ -1,0 +1,237 @@
+//! The whole cluster at a glance. One answer serves all callers, so the number of open pages does not change what they cost.
+
+use std::cmp::{Ordering, Reverse};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use proto::v1::{self, GpuState};
+use scheduling::Outlook;
+use statemachine::record::{GpuHealth, Node, NodeAdmin, PartState, Role};
+use statemachine::state::TimerKind;
+use statemachine::{NodeId, State, UserId};
+use tokio::sync::Mutex;
+use tokio::time::MissedTickBehavior;
+use tonic::{Request, Response, Status};
+
+use super::Api;
+use super::chosen::List;
+use super::cluster::hidden;
+use crate::people::{By, Person};
+
+/// An overview is reused for `REST` times as long as it took, within these bounds.
+const REST: u32 = 50;
+const FRESH: Duration = Duration::from_secs(1);
+const STALE: Duration = Duration::from_secs(10);
+/// Jobs of each of its two lists.
+const JOBS: usize = 100;
+/// The trend has so many points, so far apart.
+const POINTS: usize = 24 * 60;
+const APART: Duration = Duration::from_secs(60);
+
+/// The newest overview of this replica, and its trend. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Overviews {
+    /// Locked while one is made: other callers wait for it.
+    newest: Arc<Mutex<Option<Made>>>,
+    trend: Arc<std::sync::Mutex<VecDeque<v1::TrendPoint>>>,
+}
+
+struct Made {
+    overview: v1::Overview,
+    until: Instant,
+}
+
+impl Overviews {
+    fn trend(&self) -> MutexGuard<'_, VecDeque<v1::TrendPoint>> {
+        self.trend.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[tonic::async_trait]
+impl v1::overviews_server::Overviews for Api {
+    async fn get_overview(&self, request: Request<v1::GetOverviewRequest>) -> Result<Response<v1::Overview>, Status> {
+        // In a task of its own: a caller that leaves must not waste the work.
+        let (api, known) = (self.clone(), request.into_inner().known);
+        let answer = tokio::spawn(async move {
+            let mut newest = api.overviews.newest.lock().await;
+            let made = match newest.take().filter(|made| Instant::now() < made.until) {
+                Some(made) => made,
+                None => api.make_overview().await?,
+            };
+            let overview = &newest.insert(made).overview;
+            Ok(if overview.stamp == known {
+                v1::Overview { stamp: known, ..Default::default() }
+            } else {
+                overview.clone()
+            })
+        });
+        answer.await.map_err(not_made)?.map(Response::new)
+    }
+}
+
+fn not_made(error: tokio::task::JoinError) -> Status {
+    Status::internal(format!("the overview was not made: {error}"))
+}
+
+impl Api {
+    /// Notes a point each minute, without end.
+    pub(super) async fn note_trend(self) {
+        let mut minutes = tokio::time::interval_at(tokio::time::Instant::now() + APART, APART);
+        minutes.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        loop {
+            minutes.tick().await;
+            let point = point(&self.state_now());
+            let mut trend = self.overviews.trend();
+            if trend.len() == POINTS {
+                trend.pop_front();
+            }
+            trend.push_back(point);
+        }
+    }
+
+    async fn make_overview(&self) -> Result<Made, Status> {
+        self.ask_for_silence().await;
+        let (state, began, api) = (self.state_now(), Instant::now(), self.clone());
+        let outlook = match state.index.queue.is_empty() {
+            true => Arc::default(),
+            false => self.outlook(&state, Duration::ZERO).await?,
+        };
+        // Off the threads that serve calls: there may be ten thousand machines.
+        let overview = tokio::task::spawn_blocking(move || api.overview(&state, &outlook)).await.map_err(not_made)?;
+        Ok(Made { overview, until: Instant::now() + (began.elapsed() * REST).clamp(FRESH, STALE) })
+    }
+
+    fn overview(&self, state: &State, outlook: &Arc<Outlook>) -> v1::Overview {
+        let stranger = Person { name: String::new(), role: Role::None, by: By::Account };
+        let list = List { state, reader: Some(&stranger), filter: Default::default(), ended: false, brief: true };
+        let [running, waiting] = self.heads(&list, JOBS, outlook);
+        let now = point(state);
+        let (machines, users) = machines(state, &self.unheard(state));
+        v1::Overview {
+            stamp: proto::request_id(),
+            now_unix_ms: now.unix_ms,
+            cut_off: !self.is_in_touch(),
+            machines,
+            users,
+            running: Some(glance(state.leases.len() as u64, running)),
+            waiting: Some(glance(now.waiting_jobs, waiting)),
+            hopeless: outlook.reasons().filter(|reason| reason.is_hopeless()).count() as u64,
+            trend: self.overviews.trend().iter().copied().chain([now]).collect(),
+        }
+    }
+}
+
+fn glance(count: u64, (mut first, next_page): (Vec<v1::Job>, String)) -> v1::JobsGlance {
+    for job in &mut first {
+        job.placement_why.clear();
+        job.parts.iter_mut().for_each(|part| part.gpu_uuids.clear());
+    }
+    let next_page = if count > first.len() as u64 { next_page } else { String::new() };
+    v1::JobsGlance { count, first, next_page }
+}
+
+fn point(state: &State) -> v1::TrendPoint {
+    let top = state.tenants.iter().filter(|(_, tenant)| tenant.parent.is_none());
+    let retries = state.index.timers.iter().filter(|timer| matches!(timer.what, TimerKind::Retry(_))).count();
+    v1::TrendPoint {
+        unix_ms: state.meta.wall_ms,
+        held_gpus: top.map(|(_, tenant)| tenant.used.all_gpus()).sum(),
+        waiting_jobs: (state.index.queue.len() + state.index.waiting.len() + retries) as u64,
+    }
+}
+
+/// The state of each slot of a machine.
+pub(super) fn gpu_states(state: &State, id: NodeId, node: &Node, is_silent: bool) -> impl Iterator<Item = GpuState> {
+    let free = state.allocs.get(&id).map_or(u128::MAX, |alloc| alloc.free_gpus);
+    let is_set_aside = state.reserved_on(id).any(|(_, window)| window.begun.is_some());
+    node.gpus.iter().enumerate().map(move |(slot, gpu)| match gpu.health {
+        GpuHealth::Gone => GpuState::Gone,
+        _ if free >> slot & 1 == 0 => GpuState::Held,
+        _ if is_silent => GpuState::Silent,
+        _ if node.admin != NodeAdmin::Ready => GpuState::Out,
+        GpuHealth::Ok if is_set_aside => GpuState::SetAside,
+        GpuHealth::Ok => GpuState::Free,
+        _ => GpuState::Sick,
+    })
+}
+
+fn machines(state: &State, unheard: &BTreeSet<NodeId>) -> (Vec<v1::MachineGlance>, Vec<v1::UserGlance>) {
+    let hidden = hidden(state, unheard);
+    let shown = state.nodes.iter().filter(|(id, _)| !hidden.contains(id));
+    let mut machines: Vec<_> = shown.map(|(id, node)| machine(state, *id, &node.value, unheard.contains(id))).collect();
+    let users = note_holders(state, &mut machines);
+    machines.sort_by(|one, other| natural(&one.rack, &other.rack).then_with(|| natural(&one.name, &other.name)));
+    (machines, users)
+}
+
+fn machine(state: &State, id: NodeId, node: &Node, silent: bool) -> v1::MachineGlance {
+    let out = match &node.admin {
+        NodeAdmin::Out { reason, .. } => Some(reason.clone()),
+        NodeAdmin::Ready => None,
+    };
+    let unsound = node.gpus.iter().enumerate().filter(|(_, gpu)| gpu.health != GpuHealth::Ok).map(|(slot, gpu)| {
+        let why = if gpu.reason.is_empty() { String::new() } else { format!(": {}", gpu.reason) };
+        format!("GPU {slot} is {}{why}", gpu.health.name())
+    });
+    let unsound: Vec<String> = unsound.collect();
+    let more = (unsound.len() > 1).then(|| format!("{} of its GPUs are not sound", unsound.len()));
+    v1::MachineGlance {
+        id: id.0,
+        name: node.name.clone(),
+        rack: node.labels.get("rack").cloned().unwrap_or_default(),
+        silent,
+        out: out.is_some(),
+        trouble: out.into_iter().chain(unsound.into_iter().take(1)).chain(more).collect::<Vec<_>>().join("; "),
+        gpus: gpu_states(state, id, node, silent).map(i32::from).collect(),
+        leases: state.allocs.get(&id).map_or(0, |alloc| alloc.leases.len() as u32),
+        ..Default::default()
+    }
+}
+
+/// Writes the job and the user of each held GPU into the machines, which are in the order of their ids. Returns the users.
+fn note_holders(state: &State, machines: &mut [v1::MachineGlance]) -> Vec<v1::UserGlance> {
+    let mut held: BTreeMap<UserId, Vec<(usize, usize)>> = BTreeMap::new();
+    for (_, lease) in state.leases.iter() {
+        let id = lease.value.task.job;
+        let Some(user) = state.jobs.get(&id).map(|job| job.value.user) else { continue };
+        for part in lease.value.parts.iter().filter(|part| part.state != PartState::Released) {
+            let Ok(at) = machines.binary_search_by_key(&part.node.0, |machine| machine.id) else { continue };
+            let (machine, slots) = (&mut machines[at], part.gpu_order.iter().map(|slot| usize::from(*slot)));
+            for slot in slots.filter(|slot| machine.gpus.get(*slot) == Some(&GpuState::Held.into())) {
+                machine.jobs.resize(machine.gpus.len(), 0);
+                machine.users.resize(machine.gpus.len(), 0);
+                machine.jobs[slot] = id.0;
+                held.entry(user).or_default().push((at, slot));
+            }
+        }
+    }
+    let mut held: Vec<_> = held.into_iter().collect();
+    held.sort_by_key(|(_, gpus)| Reverse(gpus.len()));
+    let glance = |(index, (user, gpus)): (u32, (UserId, Vec<(usize, usize)>))| {
+        gpus.iter().for_each(|(at, slot)| machines[*at].users[*slot] = index);
+        v1::UserGlance { name: state.user_name(user).to_owned(), gpus: gpus.len() as u64 }
+    };
+    (0..).zip(held).map(glance).collect()
+}
+
+/// The order in which `n9` stands before `n10`.
+fn natural(one: &str, other: &str) -> Ordering {
+    fn parts(name: &str) -> impl Iterator<Item = (usize, &[u8])> {
+        let parts = name.as_bytes().chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit());
+        parts.map(|part| (if part[0].is_ascii_digit() { part.len() } else { 0 }, part))
+    }
+    if one == other { Ordering::Equal } else { parts(one).cmp(parts(other)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn numbers_in_names_count_as_numbers() {
+        let mut names = ["n10", "m2-10", "n9", "", "m2-9", "n", "m10-1"];
+        names.sort_by(|one, other| natural(one, other));
+        assert_eq!(names, ["", "m2-9", "m2-10", "m10-1", "n", "n9", "n10"]);
+    }
+}

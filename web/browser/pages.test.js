@@ -1,0 +1,203 @@
+// The dashboard as a person meets it: in Chromium, at a desk and on a phone, by keyboard, and without a script.
+
+import assert from "node:assert/strict";
+import { join } from "node:path";
+import { after, test } from "node:test";
+
+import axe from "axe-core";
+import puppeteer from "puppeteer-core";
+
+import { Cluster, SOON, until } from "./cluster.js";
+
+/** @typedef {import("puppeteer-core").Page} Page */
+
+const HOSTILE = "<img src=x onerror=alert(1)>";
+const DESK = { width: 1280, height: 900 };
+const PHONE = { width: 360, height: 740 };
+const LOOKS = /** @type {const} */ ([["light", DESK], ["dark", PHONE]]);
+
+const browser = await puppeteer.launch({
+  executablePath: process.env.CHROMIUM,
+  timeout: SOON,
+  protocolTimeout: SOON,
+  // No name resolves, as without the internet. Root has no sandbox.
+  args: ["--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1", "--no-proxy-server", ...(process.getuid?.() ? [] : ["--no-sandbox"])],
+});
+after(() => browser.close());
+
+/** A page of a new browser. Errors of its script, breaches of its policy and requests to other sites fail the test.
+ * @param {import("node:test").TestContext} t */
+async function visitor(t) {
+  const context = await browser.createBrowserContext();
+  const page = await context.newPage();
+  /** @type {string[]} */
+  const faults = [];
+  page.setDefaultTimeout(SOON);
+  page.on("pageerror", (error) => faults.push(String(error)));
+  page.on("dialog", (dialog) => faults.push("a dialog") && dialog.dismiss());
+  page.on("console", (line) => line.text().includes("Content Security Policy") && faults.push(line.text()));
+  page.on("request", (request) => /^(https?:\/\/127\.0\.0\.1:|data:)/.test(request.url()) || faults.push(request.url()));
+  await page.setViewport(DESK);
+  t.after(() => assert.deepEqual(faults, []));
+  return page;
+}
+
+/** @param {Page} page @param {string} selector */
+const text = (page, selector) => page.$eval(selector, (found) => found.textContent ?? "").catch(() => "");
+/** @param {Page} page @param {string} selector @param {RegExp} wanted */
+const tells = (page, selector, wanted) => until(`${selector} has ${wanted}`, async () => wanted.test(await text(page, selector)));
+
+/** Presses Tab until the focus is on this text. @param {Page} page @param {string} wanted */
+async function tabTo(page, wanted) {
+  for (let presses = 0; presses < 60; presses++) {
+    await page.keyboard.press("Tab");
+    if (await page.evaluate((wanted) => document.activeElement?.textContent?.startsWith(wanted), wanted)) return;
+  }
+  assert.fail(`Tab does not reach ${wanted}`);
+}
+
+/** @param {Page} page */
+const enter = (page) => Promise.all([page.waitForNavigation(), page.keyboard.press("Enter")]);
+
+/** In light at a desk and in the dark on a phone: the page fits, and axe finds nothing, also in its tables.
+ * @param {Page} page @param {string} address @param {string} name */
+async function judge(page, address, name) {
+  await page.goto(address);
+  await page.evaluate(axe.source);
+  // What axe looks at must hold still.
+  await page.evaluate(() => document.getElementById("pause")?.click());
+  if (await page.$("#log")) await tells(page, "#log", /./);
+  for (const [scheme, viewport] of LOOKS) {
+    await page.emulateMediaFeatures([{ name: "prefers-color-scheme", value: scheme }]);
+    await page.setViewport(viewport);
+    const dir = process.env.ARES_SCREENSHOTS;
+    if (dir) await page.screenshot({ path: `${join(dir, `${name}-${scheme}`)}.png`, fullPage: true });
+    const open = (/** @type {boolean} */ open) => page.$$eval("details", (all, open) => all.forEach((one) => (one.open = open)), open);
+    await open(scheme === "dark");
+    assert.ok((await page.evaluate(() => document.documentElement.scrollWidth)) <= viewport.width, `${name} is wider than ${viewport.width}`);
+    const { violations } = /** @type {axe.AxeResults} */ (await page.evaluate("axe.run({ preload: false, resultTypes: ['violations'] })"));
+    const found = violations.map(({ id, nodes }) => `${id}: ${nodes[0].html.slice(0, 200)} ${nodes[0].failureSummary}`);
+    assert.deepEqual(found, [], `${name}, ${scheme}`);
+    await open(false);
+  }
+  await page.setViewport(DESK);
+}
+
+test("a small cluster", async (t) => {
+  const cluster = new Cluster();
+  t.after(() => cluster.end());
+  const at = await cluster.found();
+  cluster.agent("dgx", "sim:dgx1-v100");
+  await cluster.fleet(48, 9);
+  const submit = (/** @type {string[]} */ ...args) => cluster.ares("submit", "--gpu-type", "v100", "--time-limit", "10m", ...args);
+  const failed = await submit("--gpus", "1", "--retries", "1", "--name", "prepare", "--", "sh", "-c", "echo no such file; exit 3");
+  // It ends with the test's directory, whatever becomes of its agent.
+  const script = `echo '${HOSTILE}'; while [ -d "$0" ]; do echo step $((step += 1)); sleep 1; done`;
+  const runs = await submit("--gpus", "6", "--name", HOSTILE, "--", "sh", "-c", script, cluster.dir);
+  await until("it runs", async () => (await cluster.json("show", runs)).state === "RUNNING");
+  const waits = await submit("--gpus", "4", "--name", "train", "--", "true");
+  const page = await visitor(t);
+
+  await t.test("a page keeps itself fresh, and the reader's place", async () => {
+    await page.goto(at);
+    await tells(page, "#sentence", /; 10 jobs wait, the next starts within/);
+    await tabTo(page, "The map as a table");
+    await page.keyboard.press("Enter");
+    const held = await cluster.ares("submit", "--hold", "--", "true");
+    await tells(page, "#sentence", /; 11 jobs wait/);
+    assert.equal(await text(page, "details[open] > summary:focus"), "The map as a table");
+    await cluster.ares("cancel", held);
+  });
+
+  await t.test("output arrives as it is written, and stays text", async () => {
+    await page.goto(`${at}/jobs/${runs}`);
+    await tells(page, "#log", /step \d+\n/);
+    const lines = (await text(page, "#log")).split("\n");
+    assert.equal(lines[0], HOSTILE);
+    await tells(page, "#log", new RegExp(`step ${lines.length + 3}\n`));
+    assert.ok((await text(page, "h1")).includes(HOSTILE));
+    assert.equal(await page.$("main img"), null);
+  });
+
+  await t.test("the GPUs of a job light up together", async () => {
+    await page.goto(`${at}/map`);
+    await page.hover(`[data-job="${runs}"]`);
+    assert.equal((await page.$$(".lit")).length, 6);
+  });
+
+  await t.test("each page fits, and axe finds nothing", async () => {
+    await page.goto(`${at}/login`);
+    await page.type("[name=user]", "ann");
+    await enter(page);
+    const pages = {
+      overview: "/", map: "/map", users: "/map?by=user", queue: "/queue", ended: "/queue?user=ann&all=true", runs: `/jobs/${runs}`,
+      waits: `/jobs/${waits}`, failed: `/jobs/${failed}`, machine: "/machines/dgx", sick: "/machines/gpu-00005", usage: "/usage",
+      cluster: "/cluster", login: "/login", missing: "/jobs/9999",
+    };
+    for (const [name, path] of Object.entries(pages)) await judge(page, at + path, name);
+  });
+
+  await t.test("the keyboard alone finds a job, holds it and cancels it, by the link of ares open", async () => {
+    const page = await visitor(t);
+    await page.goto(await cluster.open());
+    await tells(page, "#sentence", /GPUs are held/);
+    await page.waitForSelector("#pause:not([hidden])");
+    assert.equal(await page.evaluate(() => document.cookie), "");
+    await page.keyboard.type(`/${waits}`);
+    await enter(page);
+    assert.match(await text(page, "#verdict"), /^It waits: needs 4 .* It starts within \d+ min\.$/);
+    await tabTo(page, "Hold");
+    await enter(page);
+    assert.equal((await cluster.json("why", waits)).code, "HELD");
+    await tabTo(page, "Cancel");
+    await page.keyboard.press("Enter");
+    await tabTo(page, `Cancel job ${waits}`);
+    await enter(page);
+    assert.equal(await text(page, "#verdict"), "It was cancelled by ann.");
+  });
+
+  await t.test("a page tells when its replica is gone", async () => {
+    await cluster.ares("cancel", runs);
+    await until("it has ended", async () => (await cluster.json("show", runs)).state === "CANCELLED");
+    await page.bringToFront();
+    await page.goto(at);
+    cluster.children[0].kill("SIGKILL");
+    await tells(page, "#trouble", /^This is the state of .* The replica does not answer\.$/);
+  });
+});
+
+test("ten thousand machines", async (t) => {
+  const cluster = new Cluster();
+  t.after(() => cluster.end());
+  const at = await cluster.found();
+  await cluster.fleet(10_000, 300);
+  const page = await visitor(t);
+
+  await t.test("without a click and without a script: free GPUs, a sick machine, a reason and a start", async () => {
+    const page = await visitor(t);
+    await page.setJavaScriptEnabled(false);
+    await until("the first sentence is true", async () => {
+      await page.goto(at);
+      const metrics = await (await fetch(`${at}/metrics`)).text();
+      const counts = (/** @type {string} */ state) => [...metrics.matchAll(new RegExp(`^ares_gpus.*state="${state}"} (\\d+)`, "gm"))];
+      const [held, free] = ["held", "free"].map((state) => counts(state).reduce((sum, [, count]) => sum + +count, 0).toLocaleString("en"));
+      const begin = `${held} of 80,000 GPUs are held by jobs, ${free} are free, 40 are sick on 40 machines, 8 are out of service`;
+      return (await text(page, "#sentence")).startsWith(`${begin}; 1 machine is silent; 300 jobs wait, the next starts within`);
+    });
+    assert.match(await text(page, "#attention"), /gpu-09999 is silent.*gpu-00005 is sick: GPU 3 is QUARANTINED: Xid 48/);
+    assert.match(await text(page, ".jobs tbody tr"), /within .* needs /);
+    assert.ok((await page.$$eval("*", (all) => all.length)) < 8_000, "the page stays small");
+  });
+
+  await t.test("a rack leads to its GPUs", async () => {
+    await page.bringToFront();
+    await page.goto(`${at}/map`);
+    await Promise.all([page.waitForNavigation(), page.click(".tiles a:nth-child(2)")]);
+    assert.equal(await text(page, "h1"), "Map of rack-2");
+    assert.equal((await page.$$(".racks .cell")).length, 32 * 8);
+  });
+
+  await t.test("each page fits, and axe finds nothing", async () => {
+    for (const [name, path] of Object.entries({ overview: "/", map: "/map", queue: "/queue" })) await judge(page, at + path, `large-${name}`);
+  });
+});

@@ -1,0 +1,115 @@
+//! The replicas as this one sees them, the reader's own name, and for operators the newest records of the audit log.
+
+use maud::{Markup, html};
+use proto::v1;
+use proto::v1::audit_client::AuditClient;
+use proto::v1::tenants_client::TenantsClient;
+use serde_json::Value;
+
+use super::frame::{Tab, View, facts, table};
+use super::glance::counted;
+use super::{Visit, entry, words};
+use crate::calls::Calls;
+use crate::look::grouped;
+use crate::problem::Problem;
+
+/// Of the audit log.
+const RECORDS: u64 = 20;
+
+pub(super) async fn view(visit: &Visit<'_>) -> Result<View, Problem> {
+    let read = v1::ReadMode::Stale.into();
+    // Any program gets a replica's status, but pages are for viewers.
+    let check =
+        |calls| async move { TenantsClient::new(calls).list_priorities(v1::ListPrioritiesRequest { read }).await };
+    visit.calls.read(check).await?;
+    let ask = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
+    let status = visit.calls.read(ask).await?;
+    let request =
+        &v1::ListRecordsRequest { read, after: status.audit_number.saturating_sub(RECORDS), ..Default::default() };
+    let list = |calls| async move { AuditClient::new(calls).list_records(request.clone()).await };
+    let records = visit.calls.read(list).await;
+    let voters = status.members.iter().filter(|member| member.voter).count() as u64;
+    let main = html! {
+        h1 { "Cluster" }
+        p.lead.alarm[status.leader_id == 0 || status.disk_full] {
+            @if status.leader_id == 0 { "This replica knows of no leader. " } @else { (status.leader_addr) " leads. " }
+            "The group has " (counted(voters, "voter")) ", of which it can do without " (voters.saturating_sub(1) / 2) "."
+            @if status.disk_full { " The disk of this replica is full." }
+        }
+        div.pair {
+            section.card { h2 { "Replicas" } (members(&status)) }
+            section.card { h2 { "The replica that answers" } (described(visit, &status)) }
+        }
+        section.card {
+            div.head { h2 { "Changes and refusals" } code { "ares audit" } }
+            @match &records {
+                Ok(reply) if reply.records.is_empty() => p.soft { "The audit log has no record." },
+                Ok(reply) => (audit(&reply.records)),
+                Err(problem) => p.soft { (words::sentence(&problem.detail)) },
+            }
+        }
+    };
+    let command = "ares cluster status".to_owned();
+    Ok(View { title: "Cluster".into(), tab: Tab::Cluster, command, unix_ms: status.now_unix_ms, main })
+}
+
+fn members(status: &v1::StatusReply) -> Markup {
+    let role = |member: &v1::Member| match member.voter {
+        _ if member.replica_id == status.leader_id => "LEADER",
+        true => "FOLLOWER",
+        false => "LEARNER",
+    };
+    let rows = html! {
+        @for member in &status.members {
+            tr {
+                th scope="row" { (member.api_addr) }
+                td { (words::badge(role(member))) }
+                td.n {
+                    @if member.replica_id == status.leader_id { "0" }
+                    @else if status.role == "LEADER" { (grouped(status.last_log_index.saturating_sub(member.matched_index))) }
+                    @else { span.soft { "the leader knows" } }
+                }
+            }
+        }
+    };
+    table("Replicas", &["Address", "Role", "#Entries behind"], rows)
+}
+
+fn described(visit: &Visit<'_>, status: &v1::StatusReply) -> Markup {
+    let own = status.members.iter().find(|member| member.replica_id == status.replica_id);
+    facts([
+        ("Address", html! { @if let Some(own) = own { (own.api_addr) } }),
+        ("Version", html! { (status.version) ", feature level " (status.level.max(1)) }),
+        (
+            "Log",
+            html! { "term " (status.term) ", " (grouped(status.applied_index)) " of " (grouped(status.last_log_index)) " entries applied" },
+        ),
+        ("Cluster id", html! { code { (status.cluster_id) } }),
+        ("Security", html! { @if visit.host.is_secure() { "secure" } @else { "open: it believes each user's name" } }),
+        (
+            "You",
+            html! {
+                div.actions {
+                    @if let Some(user) = visit.user() { (words::user(&user)) } @else { a href="/login?next=/cluster" { "Sign in" } }
+                    @if entry::is_signed_in(visit) { form method="post" action="/logout" { button { "Sign out" } } }
+                }
+            },
+        ),
+    ])
+}
+
+fn audit(records: &[String]) -> Markup {
+    let records = records.iter().rev().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    let rows = html! {
+        @for record in records {
+            @let text = |key: &str| record[key].as_str().unwrap_or_default();
+            tr {
+                td { (words::moment(text("time").parse::<jiff::Timestamp>().map_or(0, |at| at.as_millisecond()), true)) }
+                td { (text("user")) }
+                td { (text("subject")) }
+                td.text { (text("change")) }
+            }
+        }
+    };
+    table("The audit log", &["Time", "User", "Subject", "Change"], rows)
+}

@@ -1,0 +1,292 @@
+//! One job: why it waits or how it ended, its attempts and its output, and what can be done to it.
+
+use maud::{Markup, html};
+use proto::json::{Clock, Ran, run_ms};
+use proto::v1;
+use serde_json::json;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, Response, StatusCode};
+
+use super::frame::{self, Tab, View, facts, table};
+use super::glance::{counted, within};
+use super::words::{self, moment, span};
+use super::{Visit, map, query};
+use crate::asked::Asked;
+use crate::calls::Calls;
+use crate::guard;
+use crate::jobs::{self, Steer};
+use crate::problem::Problem;
+
+/// Bytes of the output's end with which the page begins.
+const TAIL: u32 = 65_536;
+/// Most machines of a gang that are listed.
+const PARTS: usize = 64;
+
+const VERBS: [(Steer, &str); 4] =
+    [(Steer::Hold, "hold"), (Steer::Release, "release"), (Steer::Requeue, "requeue"), (Steer::Cancel, "cancel")];
+
+pub(super) fn steer_named(verb: &str) -> Option<Steer> {
+    VERBS.into_iter().find(|(_, its)| *its == verb).map(|(how, _)| how)
+}
+
+pub(super) async fn steer(visit: &Visit<'_>, id: u64, how: Steer) -> Result<Response<Body>, Problem> {
+    guard::check_change(visit.host, &visit.parts)?;
+    let unknown = || Problem::new(StatusCode::UNAUTHORIZED, proto::reason::LOGIN_NEEDED, "a change needs a user");
+    let (user, calls) = (visit.user().ok_or_else(unknown)?, visit.calls.clone());
+    let asked = Asked { calls, parameters: json!({ "id": id }), body: json!(null), headers: HeaderMap::new(), user };
+    jobs::steer(&asked, how).await?;
+    Ok(frame::see_other(&query::of_job(id)))
+}
+
+/// `17`, or `17_5` for a task of an array.
+pub(super) fn label(job: &v1::Job) -> String {
+    match job.array_job_id {
+        0 => job.id.to_string(),
+        array => format!("{array}_{}", job.array_index),
+    }
+}
+
+pub(super) fn name(job: &v1::Job) -> &str {
+    job.spec.as_ref().map_or("", |spec| &spec.name)
+}
+
+pub(super) async fn view(visit: &Visit<'_>, job_id: u64) -> Result<View, Problem> {
+    // The first look sees what the reader has just changed.
+    let read = if visit.is_refresh() { v1::ReadMode::Stale } else { v1::ReadMode::Linearizable }.into();
+    let get = |calls: Calls| async move { calls.jobs().get_job(v1::GetJobRequest { job_id, read }).await };
+    let job = visit.calls.read(get).await?;
+    let read = v1::ReadMode::Stale.into();
+    let ask = |calls: Calls| async move { calls.jobs().why_job(v1::WhyJobRequest { job_id, read }).await };
+    let why = if job.reason_code.is_empty() { None } else { visit.calls.read(ask).await.ok() };
+    let why = why.filter(|why| !why.code.is_empty());
+    let status = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
+    let status = visit.calls.read(status).await?;
+    let ran = match (&job.result, Clock::of(&status)) {
+        (None, Some(clock)) => clock.ran(&job),
+        _ => Ran::of_ended(&job),
+    };
+    let main = html! {
+        div.head {
+            h1 { span.soft { "Job " (label(&job)) } " " bdi { (name(&job)) } " " (words::badge(&job.state)) }
+            @if job.result.is_none() { (actions(visit, &job)) }
+        }
+        p.lead id="verdict" { (verdict(&job, why.as_ref(), ran)) }
+        @if let Some(why) = &why { (reasons(why)) }
+        section.card { h2 { "The job" } (described(&job, ran)) }
+        @if !job.parts.is_empty() { section.card { h2 { "Machines" } (placement(&job)) } }
+        @if !job.attempts.is_empty() { section.card { h2 { "Attempts that have ended" } (attempts(&job)) } }
+        @if job.attempt > 0 && job.array.is_none() && job.details_for.is_empty() { (output(visit, &job)) }
+    };
+    let command = format!("ares {} {}", if why.is_some() { "why" } else { "show" }, job.id);
+    let title = format!("Job {} {}", label(&job), name(&job));
+    Ok(View { title, tab: Tab::Queue, command, unix_ms: status.now_unix_ms, main })
+}
+
+/// What a person wants to know first.
+fn verdict(job: &v1::Job, why: Option<&v1::Why>, ran: Option<Ran>) -> Markup {
+    let after = ran.map(|ran| format!(" after {}", span(ran.run_ms))).unwrap_or_default();
+    let state = job.state.to_lowercase().replace('_', " ");
+    let on = words::machines(job.parts.iter().map(|part| &part.node));
+    html! {
+        @if let Some(result) = &job.result {
+            @if ["CANCELLED", "SKIPPED"].contains(&&*job.state) { "It was " } @else { "It " } (state) (after) (cause(job, result)) "."
+        } @else if let Some(why) = why {
+            "It waits: " (why.reason.trim_end_matches('.')) ". "
+            @if why.latest_unix_ms != 0 { "It starts " (within(why.latest_unix_ms, why.now_unix_ms)) "." }
+            @else { "Its start can't be told." }
+        } @else if !job.ending.is_empty() {
+            "It is being ended on " (on) ": " (job.ending.to_lowercase().replace('_', " ")) "."
+        } @else if let Some(ran) = ran.filter(|_| job.state == "RUNNING" && !job.parts.is_empty()) {
+            "It has run for " (span(ran.run_ms)) " on " (on) "."
+        } @else if !job.parts.is_empty() {
+            "It is " (state) " on " (on) "."
+        } @else if !job.reason.is_empty() {
+            "It waits: " (job.reason.trim_end_matches('.')) "."
+        } @else {
+            "It is " (state) "."
+        }
+    }
+}
+
+fn cause(job: &v1::Job, result: &v1::Result) -> Markup {
+    let text = job.attempts.last().map_or("", |last| last.text.trim_end_matches('.'));
+    html! {
+        @if result.cause == "PARENT" { ": " (words::job(result.parent_id)) " did not end as it needs" }
+        @else if result.cause == "DEADLINE" { ": it could not keep its deadline" }
+        @else if !result.cancelled_by.is_empty() { " by " bdi { (result.cancelled_by) } }
+        @else if result.outcome != "SUCCEEDED" && !text.is_empty() { ": " bdi { (text) } }
+    }
+}
+
+fn actions(visit: &Visit<'_>, job: &v1::Job) -> Markup {
+    if !guard::may_change(visit.host, &visit.parts) {
+        return html! { p.soft { code { "ares open " (job.id) } " shows this page with its buttons." } };
+    }
+    if visit.user().is_none() {
+        return html! { a.button href=(query::address("/login", [("next", visit.address())])) { "Sign in to steer it" } };
+    }
+    let form = |verb: &str, text: &str| {
+        html! { form method="post" action={ (query::of_job(job.id)) "/" (verb) } { button { (text) } } }
+    };
+    // What ends a running attempt asks once more.
+    let asked = |verb: &str, text: &str| {
+        html! { details.confirm { summary.button { (text) "…" } (form(verb, &format!("{text} job {}", label(job)))) } }
+    };
+    html! {
+        @if job.details_for.is_empty() {
+            div.actions {
+                @if job.reason_code != "HELD" { (form("hold", "Hold")) }
+                // The hold of a job that runs does not show.
+                @if job.reason_code == "HELD" || job.token != 0 { (form("release", "Release")) }
+                @if job.token != 0 || job.reason_code == "BACKOFF" { (asked("requeue", "Requeue")) }
+                (asked("cancel", "Cancel"))
+            }
+        }
+    }
+}
+
+fn reasons(why: &v1::Why) -> Markup {
+    let now = why.now_unix_ms;
+    let list = |items: Vec<Markup>| html! { @if !items.is_empty() { ul { @for item in items { li { (item) } } } } };
+    let holder = |holder: &v1::Holder| {
+        html! {
+            (words::job(holder.job_id)) " (" bdi { (holder.name) } ") of " bdi { (holder.user) }
+            @if holder.gpus > 0 { ", " (counted(holder.gpus.into(), "GPU")) }
+            @if !holder.node.is_empty() { " on " (words::machine(&holder.node)) }
+            @if holder.waits { "; goes first" }
+            @else if holder.overdue { "; should have ended" }
+            @else if holder.ends_unix_ms == 0 { "; no time limit" }
+            @else { "; ends " (within(holder.ends_unix_ms, now)) }
+        }
+    };
+    let change = |change: &v1::Change| {
+        html! { code { (change.ask) } ": starts " @if change.now { "now" } @else { (within(change.latest_unix_ms, now)) } }
+    };
+    html! {
+        section.card {
+            h2 { "Why it waits " span.soft { (why.code) } }
+            (facts([
+                ("What to do", html! { (why.advice) }),
+                ("Latest start", moment(why.latest_unix_ms, false)),
+                ("That assumes", list(why.assumes.iter().map(|assumed| html! { (assumed) }).collect())),
+                ("In its way", list(why.holders.iter().map(holder).collect())),
+                ("Sooner with", list(why.changes.iter().map(change).collect())),
+            ]))
+        }
+    }
+}
+
+fn described(job: &v1::Job, ran: Option<Ran>) -> Markup {
+    let spec = job.spec.clone().unwrap_or_default();
+    let (shape, body) = (spec.shape.unwrap_or_default(), spec.body.unwrap_or_default());
+    let code = |text: &str| html! { @if !text.is_empty() { code { (text) } } };
+    let mut labels: Vec<String> = spec.labels.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    labels.sort_unstable();
+    let gpu_hours = proto::json::gpu_ms(job, ran).filter(|ms| *ms > 0).map(|ms| ms as f64 / 3_600_000.0);
+    facts([
+        ("User", words::user(&job.user)),
+        ("Tenant", html! { (spec.tenant) }),
+        ("Command", code(&words::command(body.argv.iter().map(String::as_str)))),
+        ("Directory", code(&body.cwd)),
+        ("Image", code(&spec.image)),
+        (
+            "Private",
+            html! { @if !job.details_for.is_empty() { "Command and output are for " (job.details_for) ", and for operators." } },
+        ),
+        (
+            "GPUs",
+            html! {
+                @if let Some(gpus) = proto::json::gpus(job) { (gpus) } @else { "as many as there is room for" }
+                @if !shape.gpu_types.is_empty() { " of " (shape.gpu_types.join(" or ")) }
+            },
+        ),
+        ("GPU hours", html! { @if let Some(hours) = gpu_hours { (format!("{hours:.1}")) } }),
+        ("Time limit", html! { @if spec.limit_ms > 0 { (span(spec.limit_ms as i64)) } @else { "none" } }),
+        ("Priority", html! { (spec.priority) @if !spec.priority_class.is_empty() { " (" (spec.priority_class) ")" } }),
+        ("Labels", code(&labels.join(" "))),
+        (
+            "Array",
+            html! { @if job.array_job_id != 0 { "task " (job.array_index) " of " (words::job(job.array_job_id)) } },
+        ),
+        ("Tasks", html! { @if let Some(tasks) = &job.array { (progress(tasks)) } }),
+        ("Checkpoint", code(job.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.path))),
+        ("Submitted", moment(job.submitted_unix_ms, true)),
+        ("Ended", moment(job.ended_unix_ms, true)),
+    ])
+}
+
+fn progress(tasks: &v1::ArrayProgress) -> String {
+    let counts = [
+        (tasks.left, "not started"),
+        (tasks.open, "under way"),
+        (tasks.succeeded, "succeeded"),
+        (tasks.failed, "failed"),
+        (tasks.timed_out, "timed out"),
+        (tasks.cancelled, "cancelled"),
+        (tasks.skipped, "skipped"),
+    ];
+    let told = counts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+    told.collect::<Vec<_>>().join(", ")
+}
+
+fn placement(job: &v1::Job) -> Markup {
+    let rows = html! {
+        @for part in job.parts.iter().take(PARTS) {
+            tr {
+                th scope="row" { (words::machine(&part.node)) }
+                td { (part.first_rank) @if part.ranks > 1 { " to " (part.first_rank + part.ranks - 1) } }
+                td { (part.gpu_slots.iter().map(u32::to_string).collect::<Vec<_>>().join(", ")) }
+                td.n { (part.cores) }
+                td.n { (words::memory(part.mem_mib)) }
+            }
+        }
+    };
+    html! {
+        (table("Machines", &["Machine", "Ranks", "GPUs", "#Cores", "#Memory"], rows))
+        @if job.parts.len() > PARTS { p.soft { "And " (counted((job.parts.len() - PARTS) as u64, "more machine")) "." } }
+        @if let Some(why) = job.placement_why.first() { p.soft { (why) } }
+    }
+}
+
+fn attempts(job: &v1::Job) -> Markup {
+    let known = |mib: u64| if mib == 0 { "not known".to_owned() } else { words::memory(mib) };
+    let rows = html! {
+        @for attempt in &job.attempts {
+            tr {
+                th scope="row" { (attempt.attempt) }
+                td { (words::badge(&attempt.verdict)) }
+                td { (words::machines(attempt.nodes.iter())) }
+                td.n { (span(run_ms(attempt))) }
+                td { @if let Some(busy) = attempt.gpu_busy_pct { (map::share(busy.into(), 100)) } @else { "not known" } }
+                td.n { (known(attempt.peak_gpu_mem_mib)) }
+                td.n { (known(attempt.peak_mem_mib)) }
+                td.text { (attempt.text) @if attempt.preemptor_id != 0 { " (for " (words::job(attempt.preemptor_id)) ")" } }
+            }
+        }
+    };
+    table("Attempts", &["Attempt", "End", "Machines", "#Ran", "GPUs busy", "#GPU memory", "#Memory", "Why"], rows)
+}
+
+fn output(visit: &Visit<'_>, job: &v1::Job) -> Markup {
+    let chosen = |field: &str| visit.query.get(field).parse::<u32>().ok();
+    let (rank, attempt) = (chosen("rank").unwrap_or(0), chosen("attempt").unwrap_or(job.attempt));
+    let whole = format!("/v1/jobs/{}/logs?rank={rank}&attempt={attempt}", job.id);
+    html! {
+        section.card id="output" {
+            div.head {
+                h2 { "Output" }
+                form.fields action={ (query::of_job(job.id)) "#output" } {
+                    label.check { "Rank" input type="number" name="rank" min="0" value=(rank); }
+                    label.check { "Attempt" input type="number" name="attempt" min="1" max=(job.attempt) value=(attempt); }
+                    button { "Show" }
+                }
+            }
+            pre id="log" role="group" aria-label="The end of the output" tabindex="0"
+                data-source={ (whole) "&tail=" (TAIL) "&follow=true" } {}
+            p.soft {
+                a href=(whole) { "All of it as text" } ", or "
+                code { "ares logs " (job.id) " --rank " (rank) " --attempt " (attempt) }
+            }
+        }
+    }
+}

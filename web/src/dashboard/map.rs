@@ -1,0 +1,264 @@
+//! The machines by rack: a cell for each GPU, or in a large cluster for each machine. Cells differ by shape as by colour.
+
+use std::fmt::Write;
+
+use maud::{Markup, PreEscaped, html};
+use proto::v1;
+
+use super::frame::{Tab, View, beneath, table};
+use super::glance::{self, IN_DETAIL, Mark, Part, Tally, counted};
+use super::query::{self, Query};
+use super::words;
+use crate::look::grouped;
+use crate::problem::Problem;
+
+/// Users that have a colour and a letter of their own.
+const LETTERS: [char; 8] = ['A', 'B', 'C', 'D', 'E', 'F', 'G', 'H'];
+/// Users that the table lists.
+const USERS: usize = 50;
+/// Machines in a row of a rack's tile, and the side of one in the units of the patterns.
+const ROW: usize = 8;
+const SIDE: usize = 10;
+
+/// What fills the machines of a tile, by the class of their mark.
+const PATTERNS: [(Mark, &str); 7] = [
+    (Mark::Held, r#"<rect x="1" y="1" width="8" height="8" rx="2"/>"#),
+    (Mark::Partly, r#"<rect class="ring" x="1.5" y="1.5" width="7" height="7" rx="1.6"/><path d="M1.5 5h7v3.5h-7z"/>"#),
+    (Mark::Free, r#"<rect class="ring" x="1.5" y="1.5" width="7" height="7" rx="1.6"/>"#),
+    (Mark::SetAside, r#"<path d="M5 .6 9.4 5 5 9.4.6 5z"/>"#),
+    (Mark::Sick, r#"<path class="stroke" d="M2 2l6 6M8 2 2 8"/>"#),
+    (Mark::Out, r#"<path class="stroke" d="M2 5h6"/>"#),
+    (Mark::Silent, r#"<path d="M5 1l4.4 8H.6z"/>"#),
+];
+
+pub(super) fn class(mark: Mark) -> &'static str {
+    match mark {
+        Mark::Partly => "partly",
+        Mark::SetAside => "aside",
+        Mark::Out => "out",
+        other => other.word(),
+    }
+}
+
+pub(super) fn view(overview: &v1::Overview, query: &Query) -> Result<View, Problem> {
+    let (at, by_user) = (query.get("at"), query.get("by") == "user");
+    let parts = glance::parts(&overview.machines);
+    let chosen = parts.iter().find(|part| part.machines.iter().any(|machine| machine.name == at));
+    if chosen.is_none() && !at.is_empty() {
+        return Err(Problem::not_found(format!("no machine is named {at:?}")));
+    }
+    let machines = chosen.map_or(&overview.machines[..], |part| part.machines);
+    let (gpus, in_detail) = (Tally::of_gpus(machines), machines.len() <= IN_DETAIL);
+    let main = html! {
+        div.head {
+            div {
+                h1 { "Map" @if let Some(part) = chosen { " of " bdi { (part.name) } } }
+                p.soft {
+                    (counted(machines.len() as u64, "machine")) " with " (counted(gpus.all(), "GPU")) ". "
+                    @if chosen.is_some() { a href="/map" { "All machines" } }
+                    @else if !in_detail { "Choose a rack to see its GPUs." }
+                }
+            }
+            @if in_detail {
+                nav.tabs aria-label="Colours" {
+                    a href=(query.with("/map", "by", "")) aria-current=[(!by_user).then_some("true")] { "By state" }
+                    a href=(query.with("/map", "by", "user")) aria-current=[by_user.then_some("true")] { "By user" }
+                }
+            }
+        }
+        section.card aria-label="Machines" { (picture(overview, machines, by_user)) }
+        @if !overview.users.is_empty() { section.card { h2 { "GPUs by user" } (users(overview)) } }
+    };
+    Ok(View { title: "Map".into(), tab: Tab::Map, command: "ares nodes".into(), unix_ms: overview.now_unix_ms, main })
+}
+
+/// The map of these machines, with its legend and its table. Keyboards and screen readers go by the table.
+pub(super) fn picture(overview: &v1::Overview, machines: &[v1::MachineGlance], by_user: bool) -> Markup {
+    let parts = glance::parts(machines);
+    html! {
+        @if machines.is_empty() {
+            p.soft { "No machine has joined. " code { "ares agent" } " joins one." }
+        } @else if machines.len() <= IN_DETAIL {
+            div.racks aria-hidden="true" { @for part in &parts { (rack(overview, part, by_user)) } }
+            p.legend {
+                "A cell is a GPU: "
+                @if by_user {
+                    @for (nth, user) in overview.users.iter().take(LETTERS.len()).enumerate() {
+                        span { (lettered(nth)) bdi { (user.name) } }
+                    }
+                    @if overview.users.len() > LETTERS.len() { span { (lettered(LETTERS.len())) "other users" } }
+                }
+                @for (mark, _) in Tally::of_gpus(machines).present().filter(|(mark, _)| !by_user || *mark != Mark::Held) {
+                    span { (cell(mark)) (mark.word()) }
+                }
+            }
+            (beneath("The map", &["Machine", "Rack", "State", "#Held", "#Free", "#Sick", "Jobs"], html! {
+                @for machine in machines { (row_of_machine(overview, machine)) }
+            }))
+        } @else {
+            svg.patterns aria-hidden="true" { defs {
+                @for (mark, shape) in PATTERNS {
+                    pattern id={ "p-" (class(mark)) } class=(class(mark)) width=(SIDE) height=(SIDE) patternUnits="userSpaceOnUse" {
+                        (PreEscaped(shape))
+                    }
+                }
+            } }
+            div.tiles aria-hidden="true" { @for part in &parts { (tile(part)) } }
+            p.legend {
+                "A cell is a machine: "
+                @for (mark, count) in Tally::of_machines(machines).present() {
+                    span {
+                        svg viewBox="0 0 10 10" aria-hidden="true" { (filled(mark, "M0 0h10v10H0z")) }
+                        (grouped(count)) " " (mark.word())
+                    }
+                }
+            }
+            (beneath("The map", &["Rack", "#Machines", "#GPUs held", "#Free", "#Sick", "#Machines in trouble"], html! {
+                @for part in &parts { (row_of_part(part)) }
+            }))
+        }
+    }
+}
+
+pub(super) fn cell(mark: Mark) -> Markup {
+    html! { span class={ "cell " (class(mark)) } aria-hidden="true" {} }
+}
+
+fn letter(user: usize) -> (String, char) {
+    LETTERS.get(user).map_or(("cell s8".to_owned(), '·'), |letter| (format!("cell s{user}"), *letter))
+}
+
+fn lettered(user: usize) -> Markup {
+    let (class, letter) = letter(user);
+    html! { span class=(class) data-letter=(letter) aria-hidden="true" {} }
+}
+
+/// The job that holds a slot, the index of its user, and the user's name.
+pub(super) fn holder<'a>(
+    overview: &'a v1::Overview,
+    machine: &v1::MachineGlance,
+    slot: usize,
+) -> Option<(u64, usize, &'a str)> {
+    let (job, user) = (*machine.jobs.get(slot).filter(|job| **job != 0)?, *machine.users.get(slot)? as usize);
+    Some((job, user, &overview.users.get(user)?.name))
+}
+
+fn rack(overview: &v1::Overview, part: &Part<'_>, by_user: bool) -> Markup {
+    let gpu = |machine: &v1::MachineGlance, slot: usize, mark: Mark| match holder(overview, machine, slot) {
+        Some((job, user, name)) => {
+            let (class, letter) = if by_user { letter(user) } else { ("cell held".to_owned(), ' ') };
+            html! {
+                a class=(class) href=(query::of_job(job)) tabindex="-1" data-job=(job) data-letter=[by_user.then_some(letter)]
+                    title={ "GPU " (slot) ": job " (job) " of " (name) } {}
+            }
+        }
+        None => html! { span class={ "cell " (class(mark)) } title={ "GPU " (slot) ": " (mark.word()) } {} },
+    };
+    html! {
+        div.rack {
+            @if !part.machines[0].rack.is_empty() { b { (part.name) } }
+            div.machines { @for machine in part.machines {
+                div.machine {
+                    a.name href=(query::of_machine(&machine.name)) tabindex="-1" { (machine.name) }
+                    span.gpus {
+                        @for (slot, state) in machine.gpus().enumerate() { (gpu(machine, slot, Mark::of_gpu(state))) }
+                        @if machine.gpus.is_empty() { small { "no GPUs" } }
+                        @let mark = Mark::of_machine(machine);
+                        @if mark >= Mark::Sick && !machine.gpus().any(|gpu| Mark::of_gpu(gpu) >= Mark::Sick) {
+                            small { (mark.word()) }
+                        }
+                    }
+                }
+            } }
+        }
+    }
+}
+
+fn filled(mark: Mark, outline: &str) -> Markup {
+    html! { path fill={ "url(#p-" (class(mark)) ")" } d=(outline) {} }
+}
+
+fn address(part: &Part<'_>) -> String {
+    query::address("/map", [("at", part.machines[0].name.as_str())])
+}
+
+/// One shape for each mark, so that ten thousand machines are a few thousand elements.
+fn tile(part: &Part<'_>) -> Markup {
+    let marks: Vec<Mark> = part.machines.iter().map(Mark::of_machine).collect();
+    let mut outlines: [String; Mark::ALL.len()] = Default::default();
+    for (row, marks) in marks.chunks(ROW).enumerate() {
+        let mut left = 0;
+        for run in marks.chunk_by(|one, next| one == next) {
+            let width = run.len() * SIDE;
+            let _ = write!(outlines[run[0] as usize], "M{left} {}h{width}v{SIDE}h-{width}z", row * SIDE);
+            left += width;
+        }
+    }
+    let free = Tally::of_gpus(part.machines).count(Mark::Free);
+    html! {
+        a href=(address(part)) tabindex="-1" title={ (part.name) ": " (counted(free, "free GPU")) } {
+            svg viewBox={ "0 0 " (ROW * SIDE) " " (marks.len().div_ceil(ROW) * SIDE) } {
+                @for (mark, outline) in Mark::ALL.into_iter().zip(&outlines) {
+                    @if !outline.is_empty() { (filled(mark, outline)) }
+                }
+            }
+            span { (part.name) }
+        }
+    }
+}
+
+fn counts(machines: &[v1::MachineGlance]) -> Markup {
+    let gpus = Tally::of_gpus(machines);
+    html! { @for mark in [Mark::Held, Mark::Free, Mark::Sick] { td.n { (gpus.count(mark)) } } }
+}
+
+fn row_of_machine(overview: &v1::Overview, machine: &v1::MachineGlance) -> Markup {
+    let mut jobs: Vec<_> = (0..machine.jobs.len()).filter_map(|slot| holder(overview, machine, slot)).collect();
+    jobs.sort_unstable();
+    jobs.dedup();
+    html! {
+        tr {
+            th scope="row" { (words::machine(&machine.name)) }
+            td { (machine.rack) }
+            td { (Mark::of_machine(machine).word()) }
+            (counts(std::slice::from_ref(machine)))
+            td.text { @for (nth, (job, _, user)) in jobs.into_iter().enumerate() {
+                @if nth > 0 { ", " } (words::job(job)) " of " bdi { (user) }
+            } }
+        }
+    }
+}
+
+fn row_of_part(part: &Part<'_>) -> Markup {
+    html! {
+        tr {
+            th scope="row" { a href=(address(part)) { (part.name) } }
+            td.n { (part.machines.len()) }
+            (counts(part.machines))
+            td.n { (glance::troubled(part.machines).len()) }
+        }
+    }
+}
+
+fn users(overview: &v1::Overview) -> Markup {
+    let all = Tally::of_gpus(&overview.machines).all().max(1);
+    let rows = html! {
+        @for user in overview.users.iter().take(USERS) {
+            tr {
+                td { (words::user(&user.name)) }
+                td.n { (grouped(user.gpus)) }
+                td.share { (share(user.gpus, all)) }
+            }
+        }
+    };
+    html! {
+        (table("GPUs by user", &["User", "#GPUs", "Of the cluster"], rows))
+        @if overview.users.len() > USERS { p.soft { "And " (counted((overview.users.len() - USERS) as u64, "more user")) "." } }
+    }
+}
+
+/// A part of a whole, as a bar and in percent.
+pub(super) fn share(part: u64, whole: u64) -> Markup {
+    let percent = format!("{:.0}", part as f64 * 100.0 / whole.max(1) as f64);
+    html! { span.meter { svg aria-hidden="true" { rect width={ (percent) "%" } height="100%" {} } (percent) " %" } }
+}

@@ -1,0 +1,208 @@
+//! Pages for people. The replica writes them whole, so they read well without a script; the script only keeps them fresh.
+//! Like all routes they are made of calls in the reader's name.
+
+mod assets;
+mod cluster;
+mod entry;
+mod frame;
+pub mod glance;
+mod job;
+mod kept;
+mod machine;
+mod map;
+pub mod open;
+mod overview;
+mod query;
+mod queue;
+mod usage;
+mod words;
+
+use std::sync::Arc;
+
+use maud::html;
+use tonic::body::Body;
+use tonic::codegen::http::header::{IF_NONE_MATCH, ORIGIN};
+use tonic::codegen::http::request::Parts;
+use tonic::codegen::http::{Method, Response, StatusCode};
+use trust::Met;
+
+use crate::asked::decoded;
+use crate::calls::{Calls, Inside};
+use crate::door::{Host, House};
+use crate::guard;
+use crate::jobs::Steer;
+use crate::problem::Problem;
+use assets::Asset;
+pub(crate) use entry::show_cookie;
+use frame::{Page, Tab, View};
+pub(crate) use kept::Kept;
+use query::Query;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    Overview,
+    Map,
+    Queue,
+    Job(u64),
+    Machine(String),
+    Usage,
+    Cluster,
+    /// A job or a machine, by what was typed.
+    Find,
+    Entry,
+    Asset(Asset),
+    SignIn,
+    SignOut,
+    Steer(u64, Steer),
+}
+
+impl Route {
+    pub(crate) fn of(method: &Method, path: &str) -> Option<Self> {
+        let steps: Vec<&str> = path.strip_prefix('/')?.split('/').collect();
+        Some(match (method, steps.as_slice()) {
+            (&Method::GET | &Method::HEAD, steps) => match steps {
+                [""] => Route::Overview,
+                ["map"] => Route::Map,
+                ["queue"] => Route::Queue,
+                ["jobs", id] => Route::Job(id.parse().ok()?),
+                ["machines", name] => Route::Machine(decoded(name)),
+                ["usage"] => Route::Usage,
+                ["cluster"] => Route::Cluster,
+                ["find"] => Route::Find,
+                ["login"] => Route::Entry,
+                ["assets", name] => Route::Asset(Asset::named(name)?),
+                _ => return None,
+            },
+            (&Method::POST, ["login"]) => Route::SignIn,
+            (&Method::POST, ["logout"]) => Route::SignOut,
+            (&Method::POST, ["jobs", id, verb]) => Route::Steer(id.parse().ok()?, job::steer_named(verb)?),
+            _ => return None,
+        })
+    }
+}
+
+/// A request for a page.
+struct Visit<'a> {
+    host: &'a dyn Host,
+    calls: Calls,
+    parts: Parts,
+    query: Query,
+}
+
+impl Visit<'_> {
+    /// The reader as proven, or else as stated.
+    fn user(&self) -> Option<String> {
+        let headers = &self.parts.headers;
+        let stated = || headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()).into());
+        let proven = self.host.name_of(self.parts.extensions.get::<Met>(), headers);
+        proven.or_else(|| stated().filter(|_| !self.host.is_secure())).filter(|name: &String| !name.is_empty())
+    }
+
+    /// The script asks again for a page that it has.
+    fn is_refresh(&self) -> bool {
+        self.parts.headers.contains_key(IF_NONE_MATCH)
+    }
+
+    /// Path and query.
+    fn address(&self) -> &str {
+        self.parts.uri.path_and_query().map_or("/", |address| address.as_str())
+    }
+}
+
+pub(crate) async fn respond(route: Route, inside: Inside, house: &House, parts: Parts, body: Body) -> Response<Body> {
+    let calls = Calls::new(inside, parts.extensions.get::<Met>().cloned(), &parts.headers);
+    let query = Query::read(parts.uri.query().unwrap_or_default());
+    let visit = Visit { host: &*house.host, calls, parts, query };
+    match answer(route, &visit, &house.pages, body).await {
+        Ok(answer) => answer,
+        Err(problem) if entry::is_missing(&problem) => entry::ask(&visit, &problem),
+        Err(problem) => refusal(&problem),
+    }
+}
+
+async fn answer(route: Route, visit: &Visit<'_>, kept: &Kept, body: Body) -> Result<Response<Body>, Problem> {
+    if visit.parts.method == Method::POST && !visit.parts.headers.contains_key(ORIGIN) {
+        return Err(guard::refused("a form must come from a page of this replica; programs call /v1".to_owned()));
+    }
+    let page = match route {
+        Route::Asset(asset) => return Ok(asset.answer()),
+        Route::Entry => return Ok(entry::page(visit)),
+        Route::SignIn => return entry::sign_in(visit, body).await,
+        Route::SignOut => return Ok(entry::sign_out(visit)),
+        Route::Steer(id, how) => return job::steer(visit, id, how).await,
+        Route::Find => return Ok(frame::see_other(&found(visit.query.get("q").trim()))),
+        Route::Queue if !visit.query.get("mine").is_empty() => return Ok(queue::mine(visit)),
+        Route::Overview => kept.shared(visit).await?.page("/", |all| Ok(overview::view(all))).await?,
+        Route::Map => kept.shared(visit).await?.page(visit.address(), |all| map::view(all, &visit.query)).await?,
+        Route::Queue if visit.query.is_empty() => {
+            kept.shared(visit).await?.page("/queue", |all| Ok(queue::view(all))).await?
+        }
+        Route::Machine(name) => {
+            let shared = kept.shared(visit).await?;
+            let make = kept.in_turn(visit, machine::view(visit, &shared.overview, &name));
+            shared.page_of_calls(visit.parts.uri.path(), make).await?
+        }
+        Route::Queue => own(kept.in_turn(visit, queue::chosen(visit)).await?),
+        Route::Job(id) => own(kept.in_turn(visit, job::view(visit, id)).await?),
+        Route::Usage => own(kept.in_turn(visit, usage::view(visit)).await?),
+        Route::Cluster => own(kept.in_turn(visit, cluster::view(visit)).await?),
+    };
+    Ok(page.answer(&visit.parts.headers))
+}
+
+/// A page for one reader.
+fn own(view: View) -> Arc<Page> {
+    Arc::new(Page::of(&view))
+}
+
+/// The address of the job with this id, or else of the machine with this name.
+fn found(typed: &str) -> String {
+    match typed.parse() {
+        _ if typed.is_empty() => "/".to_owned(),
+        Ok(id) => query::of_job(id),
+        Err(_) => query::of_machine(typed),
+    }
+}
+
+fn refusal(problem: &Problem) -> Response<Body> {
+    let title = if problem.status == StatusCode::NOT_FOUND { "Not found" } else { "That did not work" };
+    let advice = proto::reason::find(&problem.reason).map(|reason| reason.advice);
+    let main = html! {
+        h1 { (title) }
+        p.lead { (words::sentence(&problem.detail)) }
+        @if let Some(advice) = advice.filter(|_| problem.status != StatusCode::NOT_FOUND) {
+            p.soft { (problem.reason) ": " (advice) "." }
+        }
+        p { a href="/" { "To the overview" } }
+    };
+    Page::of(&View::still(title, Tab::None, main)).refusal(problem.status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_form_changes_something() {
+        assert_eq!(Route::of(&Method::POST, "/jobs/7/cancel"), Some(Route::Steer(7, Steer::Cancel)));
+        assert_eq!(Route::of(&Method::HEAD, "/machines/a%3Cb"), Some(Route::Machine("a<b".to_owned())));
+        for (method, path) in [
+            (Method::GET, "/jobs/7/cancel"),
+            (Method::GET, "/logout"),
+            (Method::DELETE, "/jobs/7"),
+            (Method::POST, "/jobs/7/burn"),
+            (Method::GET, "/assets/../Cargo.toml"),
+            (Method::GET, "/v1/jobs"),
+        ] {
+            assert_eq!(Route::of(&method, path), None, "{method} {path}");
+        }
+    }
+
+    #[test]
+    fn what_is_typed_leads_to_no_other_site() {
+        assert_eq!(
+            ["17", "gpu-1", "//a.example/", ""].map(found),
+            ["/jobs/17", "/machines/gpu-1", "/machines/%2F%2Fa.example%2F", "/"]
+        );
+    }
+}

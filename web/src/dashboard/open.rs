@@ -1,0 +1,204 @@
+//! The pages on the user's own machine, for `ares open`. They are made here, of calls to the cluster with the user's login.
+//! So the browser meets neither the cluster's CA nor the user's token.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use futures::stream;
+use maud::html;
+use proto::client::Transport;
+use proto::v1::tenants_client::TenantsClient;
+use proto::{Client, Secret, error, reason, v1};
+use tokio::net::TcpListener;
+use tonic::body::Body;
+use tonic::codegen::http::header::{AUTHORIZATION, COOKIE, REFRESH, SET_COOKIE};
+use tonic::codegen::http::request::Parts;
+use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use tonic::transport::Server;
+use tonic::{Code, Status};
+use tower::util::BoxCloneSyncService;
+use tower::{ServiceExt, service_fn};
+use trust::{Accepted, Met, accounts};
+
+use super::entry::{FLAGS, cookie, is_meant};
+use super::frame::{Page, Tab, View};
+use super::query::{Query, address};
+use super::{Route, refusal};
+use crate::door::{Host, House};
+use crate::{guard, routes};
+
+/// Where the link leads.
+const ENTRANCE: &str = "/enter";
+
+/// The pages of a cluster for one browser, on a port of the loopback.
+pub struct Window {
+    at: SocketAddr,
+    user: String,
+    /// The account of this process.
+    account: Option<String>,
+    /// Stands in the link, and holds once: the browser's history and command line keep it.
+    code: Secret,
+    is_used: AtomicBool,
+    /// Stands in the cookie.
+    session: Secret,
+    /// The page that the link leads to.
+    first: String,
+    client: Client,
+    /// To the replica that last answered.
+    transport: Mutex<Option<Transport>>,
+}
+
+impl Window {
+    /// `user`: as the cluster knows the client. `job`: the one to show first.
+    pub fn new(at: SocketAddr, client: Client, user: String, job: Option<u64>) -> io::Result<Self> {
+        let draw = || trust::draw_secret().map(Secret::from).map_err(io::Error::other);
+        Ok(Self {
+            at,
+            user,
+            account: accounts::own(),
+            code: draw()?,
+            is_used: AtomicBool::new(false),
+            session: draw()?,
+            first: job.map_or("/".to_owned(), super::query::of_job),
+            client,
+            transport: Mutex::default(),
+        })
+    }
+
+    /// Lets one browser in.
+    pub fn link(&self) -> String {
+        format!("http://{}{}", self.at, address(ENTRANCE, [("code", self.code.expose())]))
+    }
+
+    /// Ends only with an error.
+    pub async fn serve(self, listener: TcpListener) -> io::Result<()> {
+        let window = Arc::new(self);
+        let house = House::new(window.clone());
+        let incoming = stream::unfold(listener, |listener| async {
+            let accepted = async {
+                let (stream, _) = listener.accept().await?;
+                let account = accounts::behind(&stream).await;
+                io::Result::Ok(Accepted::plain(stream).opened_by(account))
+            };
+            Some((accepted.await, listener))
+        });
+        let pages = service_fn(move |request| {
+            let (window, house) = (window.clone(), house.clone());
+            async move { Ok::<_, Infallible>(window.respond(house, request).await) }
+        });
+        Server::builder().accept_http1(true).serve_with_incoming(pages, incoming).await.map_err(io::Error::other)
+    }
+
+    async fn respond(self: Arc<Self>, house: House, request: Request<Body>) -> Response<Body> {
+        let (mut parts, body) = request.into_parts();
+        if let Err(problem) = guard::check_site(&*self, &parts) {
+            return refusal(&problem);
+        }
+        let is_asset = matches!(Route::of(&parts.method, parts.uri.path()), Some(Route::Asset(_)));
+        if !is_asset && !self.admits(&parts) {
+            return self.enter(&parts);
+        }
+        if parts.uri.path() == ENTRANCE {
+            return super::frame::see_other(&self.first);
+        }
+        // The user's login alone counts.
+        for shown in [COOKIE.as_str(), AUTHORIZATION.as_str(), proto::client::USER] {
+            parts.headers.remove(shown);
+        }
+        let inside = service_fn(move |request| {
+            let window = self.clone();
+            async move { Ok(window.pass_on(request).await.unwrap_or_else(Status::into_http)) }
+        });
+        routes::respond(BoxCloneSyncService::new(inside), house, Request::from_parts(parts, body)).await
+    }
+
+    /// Browsers send a cookie to each port of its host, so each window has its own.
+    fn cookie_name(&self) -> String {
+        format!("ares-open-{}", self.at.port())
+    }
+
+    /// Other people on this machine may see the link, or be sent the cookie. Root relays the browser of Windows under WSL.
+    fn is_own(&self, parts: &Parts) -> bool {
+        let caller = parts.extensions.get::<Met>().and_then(|met| met.account.as_ref());
+        caller.is_none_or(|caller| &*caller.name == "root" || Some(&*caller.name) == self.account.as_deref())
+    }
+
+    fn admits(&self, parts: &Parts) -> bool {
+        let shown = cookie(&parts.headers, &self.cookie_name());
+        self.is_own(parts) && is_meant(parts) && shown.is_some_and(|shown| self.session.is(shown.as_bytes()))
+    }
+
+    fn enter(&self, parts: &Parts) -> Response<Body> {
+        let query = Query::read(parts.uri.query().unwrap_or_default());
+        let is_link = parts.method == Method::GET && parts.uri.path() == ENTRANCE;
+        let has_code = is_link && self.is_own(parts) && self.code.is(query.get("code").as_bytes());
+        if !has_code || self.is_used.swap(true, Ordering::Relaxed) {
+            let main = html! {
+                h1 { "Sign in" }
+                p.lead { "The link of " code { "ares open" } " lets one browser in, once. Type the command again for a new link." }
+            };
+            return Page::of(&View::still("Sign in", Tab::None, main)).refusal(StatusCode::UNAUTHORIZED);
+        }
+        // No redirection: after a link on another site's page the browser would follow it without the cookie.
+        let main = html! { h1 { "Signed in" } p { a href=(self.first) { "Go on" } } };
+        let mut answer = Page::of(&View::still("Signed in", Tab::None, main)).answer(&HeaderMap::new());
+        let cookie = format!("{}={}; {FLAGS}", self.cookie_name(), self.session.expose());
+        for (name, value) in [(SET_COOKIE, cookie), (REFRESH, format!("0; url={}", self.first))] {
+            answer.headers_mut().extend(HeaderValue::from_str(&value).ok().map(|value| (name, value)));
+        }
+        answer
+    }
+
+    fn known(&self) -> MutexGuard<'_, Option<Transport>> {
+        self.transport.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Makes a call at one replica, for as long as that one answers.
+    async fn pass_on(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
+        // Taken, so that a call which is given up leaves none behind. Meanwhile other calls find their own.
+        let known = self.known().take();
+        let transport = match known {
+            Some(transport) => transport,
+            None => self.find().await?,
+        };
+        let answer = transport.clone().oneshot(request).await.map_err(|error| Status::from_error(Box::new(error)))?;
+        let code = Status::from_header_map(answer.headers()).map(|status| status.code());
+        if !matches!(code, Some(Code::Unavailable | Code::Unauthenticated)) {
+            *self.known() = Some(transport);
+        }
+        Ok(answer.map(Body::new))
+    }
+
+    /// A replica that knows the user. The client renews a pass that has ended.
+    async fn find(&self) -> Result<Transport, Status> {
+        let ask = |transport: Transport| async move {
+            let request = v1::ListPrioritiesRequest { read: v1::ReadMode::Stale.into() };
+            Ok(TenantsClient::new(transport.clone()).list_priorities(request).await?.map(|_| transport))
+        };
+        self.client.read_call(ask).await.map_err(|error| match error {
+            proto::Error::Refused { message, .. } => error::refusal(reason::ROLE_NEEDED, message),
+            other => Status::unavailable(other.to_string()),
+        })
+    }
+}
+
+impl Host for Window {
+    fn address(&self) -> String {
+        self.at.to_string()
+    }
+
+    fn machine(&self) -> String {
+        "localhost".to_owned()
+    }
+
+    fn is_secure(&self) -> bool {
+        self.client.is_encrypted()
+    }
+
+    fn name_of(&self, _: Option<&Met>, _: &HeaderMap) -> Option<String> {
+        Some(self.user.clone())
+    }
+}

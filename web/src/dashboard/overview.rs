@@ -1,0 +1,191 @@
+//! The first page: the cluster in a sentence, what needs a person, the map, the head of the queue, and the last day.
+
+use maud::{Markup, PreEscaped, html};
+use proto::v1;
+
+use super::frame::{Tab, View, beneath};
+use super::glance::{self, Mark, Tally, counted};
+use super::{map, queue, words};
+use crate::look::grouped;
+use crate::look::plots::{Axis, Series, lines, rounded_up};
+
+/// Machines in trouble that stand open, and those that are listed at all.
+const TROUBLED: usize = 4;
+const LISTED: usize = 100;
+/// Jobs of the queue's head.
+const JOBS: usize = 6;
+/// Most points of a plot, and most rows of its table.
+const POINTS: usize = 180;
+const ROWS: usize = 24;
+
+pub(super) fn view(overview: &v1::Overview) -> View {
+    let gpus = Tally::of_gpus(&overview.machines);
+    let waiting = overview.waiting.as_ref().filter(|waiting| !waiting.first.is_empty());
+    let main = html! {
+        h1 id="sentence" {
+            @for word in glance::sentence(overview).split_inclusive(' ') {
+                @if word.starts_with(|first: char| first.is_ascii_digit()) { b { (word) } } @else { (word) }
+            }
+        }
+        @if gpus.all() > 0 { (shares(&gpus)) }
+        (attention(overview))
+        section.card.small {
+            div.head { h2 { "Machines" } a href="/map" { "To the map" } }
+            (map::picture(overview, &overview.machines, false))
+        }
+        @if let Some(waiting) = waiting {
+            section.card {
+                div.head { h2 { "Next in the queue" } a href="/queue" { "To the queue" } }
+                (queue::jobs("Next in the queue", waiting.first.iter().take(JOBS), overview.now_unix_ms))
+            }
+        }
+        (trend(overview, gpus.all()))
+    };
+    View {
+        title: "Overview".into(),
+        tab: Tab::Overview,
+        command: "ares top".into(),
+        unix_ms: overview.now_unix_ms,
+        main,
+    }
+}
+
+/// All GPUs as one bar; its legend has the numbers.
+fn shares(gpus: &Tally) -> Markup {
+    let shown = || gpus.present().filter(|(mark, _)| *mark != Mark::Gone);
+    let percent = |count: u64| format!("{:.2}%", count as f64 * 100.0 / gpus.all() as f64);
+    let placed = shown().scan(0, |sum, (mark, count)| Some((mark, std::mem::replace(sum, *sum + count), count)));
+    html! {
+        div.shares {
+            svg aria-hidden="true" { @for (mark, before, count) in placed {
+                rect class=(map::class(mark)) x=(percent(before)) width=(percent(count)) height="100%" {}
+            } }
+            p.legend { @for (mark, count) in shown() { span { (map::cell(mark)) (grouped(count)) " " (mark.word()) } } }
+        }
+    }
+}
+
+fn attention(overview: &v1::Overview) -> Markup {
+    let troubled = glance::troubled(&overview.machines);
+    if troubled.is_empty() && overview.hopeless == 0 && !overview.cut_off {
+        return html! {};
+    }
+    let item = |machine: &v1::MachineGlance| {
+        let mark = Mark::of_machine(machine);
+        html! { li { (map::cell(mark)) span { (words::machine(&machine.name)) " is " (mark.word()) ": " bdi { (glance::trouble(machine)) } } } }
+    };
+    let (first, rest) = troubled.split_at(troubled.len().min(TROUBLED));
+    html! {
+        section.card id="attention" {
+            h2 { "Needs attention" }
+            ul.marked {
+                @if overview.cut_off {
+                    li { (map::cell(Mark::Silent)) span { "This replica hears no leader: look at " a href="/cluster" { "the replicas" } "." } }
+                }
+                @for machine in first { (item(machine)) }
+                @if overview.hopeless > 0 {
+                    li { (map::cell(Mark::Gone)) span {
+                        (counted(overview.hopeless, "job")) " could not run even on idle machines: "
+                        a href="/queue" { "the queue" } " tells why."
+                    } }
+                }
+            }
+            @if !rest.is_empty() {
+                details {
+                    summary { (counted(rest.len() as u64, "more machine")) }
+                    ul.marked { @for machine in rest.iter().take(LISTED) { (item(machine)) } }
+                    p.soft { code { "ares node health" } " tells of all, and what to do." }
+                }
+            }
+        }
+    }
+}
+
+/// At most about `most` points, evenly apart, and the newest one.
+fn thinned(trend: &[v1::TrendPoint], most: usize) -> impl Iterator<Item = &v1::TrendPoint> {
+    let (past, now) = trend.split_at(trend.len().saturating_sub(1));
+    past.iter().step_by(past.len().div_ceil(most).max(1)).chain(now)
+}
+
+fn trend(overview: &v1::Overview, gpus: u64) -> Markup {
+    // A replica that has just started has nothing to draw.
+    let [first, _, .., last] = overview.trend.as_slice() else { return html! {} };
+    let minutes = |point: &v1::TrendPoint| ((point.unix_ms - last.unix_ms) / 60_000) as f64;
+    let (unit, label) = if minutes(first) < -300.0 { (60.0, "hours ago") } else { (1.0, "minutes ago") };
+    let from = (minutes(first) / unit).min(-5.0);
+    let x = Axis { label: label.to_owned(), from, to: 0.0, log: false, write: |value| format!("{:.0}", value.abs()) };
+    let plot = |head: &str, of: fn(&v1::TrendPoint) -> u64, least: u64| {
+        let points = thinned(&overview.trend, POINTS).map(|point| (minutes(point) / unit, of(point) as f64)).collect();
+        let most = overview.trend.iter().map(of).fold(least.max(5), u64::max);
+        let write = |value: f64| grouped(value as u64);
+        let y = Axis { label: String::new(), from: 0.0, to: rounded_up(most as f64), log: false, write };
+        PreEscaped(lines(head, "", &x, &y, &[Series { name: head.to_owned(), points }]))
+    };
+    html! {
+        section.card {
+            h2 { "Lately" }
+            div.plots {
+                (plot("GPUs held by jobs", |point| point.held_gpus, gpus))
+                (plot("Jobs that wait", |point| point.waiting_jobs, 0))
+            }
+            (beneath("The plots", &["Time", "#GPUs held", "#Jobs that wait"], html! {
+                @for point in thinned(&overview.trend, ROWS) {
+                    tr {
+                        td { (words::moment(point.unix_ms, false)) }
+                        td.n { (grouped(point.held_gpus)) }
+                        td.n { (grouped(point.waiting_jobs)) }
+                    }
+                }
+            }))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proto::v1::GpuState;
+
+    use super::super::frame::Page;
+    use super::super::query::Query;
+    use super::*;
+
+    const HOSTILE: &str = "\"'><img/src=x>";
+
+    fn cluster(machines: usize) -> v1::Overview {
+        let machine = |nth: usize| v1::MachineGlance {
+            rack: format!("{HOSTILE}{}", nth / 32),
+            trouble: if nth.is_multiple_of(7) { HOSTILE.to_owned() } else { String::new() },
+            jobs: vec![7, 0],
+            users: vec![0, 0],
+            ..glance::tests::machine(&format!("{HOSTILE}{nth}"), &[GpuState::Held, GpuState::Free])
+        };
+        let spec = v1::JobSpec { name: HOSTILE.into(), tenant: HOSTILE.into(), ..Default::default() };
+        let job = v1::Job { user: HOSTILE.into(), reason: HOSTILE.into(), spec: Some(spec), ..Default::default() };
+        let point = |minute: i64| v1::TrendPoint { unix_ms: 1_800_000_000_000 + minute * 60_000, ..Default::default() };
+        v1::Overview {
+            now_unix_ms: 1_800_000_000_000,
+            machines: (0..machines).map(machine).collect(),
+            users: vec![v1::UserGlance { name: HOSTILE.into(), gpus: 1 }],
+            waiting: Some(v1::JobsGlance { count: 1, first: vec![job], next_page: HOSTILE.into() }),
+            trend: (0..1_441).map(point).collect(),
+            ..Default::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn what_users_typed_stays_text_and_ten_thousand_machines_are_a_small_page() {
+        use http_body_util::BodyExt;
+        use tonic::codegen::http::HeaderValue;
+        use tonic::codegen::http::header::ACCEPT_ENCODING;
+
+        for overview in [cluster(3), cluster(10_000)] {
+            let map = |query| map::view(&overview, &Query::read(query)).expect("a map");
+            for view in [view(&overview), map(""), map("by=user"), queue::view(&overview)] {
+                assert!(view.main.0.contains("&quot;'&gt;&lt;img/src=x&gt;") && !view.main.0.contains("<img"));
+                let asked = [(ACCEPT_ENCODING, HeaderValue::from_static("br, gzip"))].into_iter().collect();
+                let sent = Page::of(&view).packed().answer(&asked).into_body().collect().await.expect("a body");
+                assert!(sent.to_bytes().len() < 100_000, "{}", view.title);
+            }
+        }
+    }
+}

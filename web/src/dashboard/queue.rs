@@ -1,0 +1,170 @@
+//! The jobs that wait, each with its reason and latest start, and those that run; or the jobs that the reader chose.
+
+use maud::{Markup, html};
+use proto::v1;
+use tonic::body::Body;
+use tonic::codegen::http::Response;
+
+use super::frame::{self, Tab, View, table};
+use super::query::{self, Query};
+use super::{Visit, glance, job, words};
+use crate::calls::Calls;
+use crate::look::grouped;
+use crate::problem::Problem;
+
+/// Jobs of a page that the reader chose.
+const JOBS: u32 = 100;
+/// Pages that are asked for while they are empty, as those of a filter may be.
+const EMPTY_PAGES: usize = 20;
+const STATES: [&str; 11] = [
+    "PENDING",
+    "STARTING",
+    "RUNNING",
+    "RETRYING",
+    "PREEMPTED",
+    "LOST",
+    "SUCCEEDED",
+    "FAILED",
+    "CANCELLED",
+    "TIMED_OUT",
+    "SKIPPED",
+];
+/// The fields of the form, which are the options of `ares queue`.
+const FIELDS: [(&str, &str); 4] = [("user", "User"), ("tenant", "Tenant"), ("name", "Name"), ("node", "Machine")];
+
+pub(super) fn view(overview: &v1::Overview) -> View {
+    let section = |title: &str, none: &str, list: Option<&v1::JobsGlance>| {
+        let list = list.filter(|list| !list.first.is_empty());
+        html! {
+            section.card {
+                h2 { (title) @if let Some(list) = list { " " span.soft { (grouped(list.count)) } } }
+                @if let Some(list) = list {
+                    (jobs(title, list.first.iter(), overview.now_unix_ms))
+                    (further(&Query::default(), &list.next_page))
+                } @else {
+                    p.soft { (none) }
+                }
+            }
+        }
+    };
+    let main = html! {
+        (head(&Query::default()))
+        (section("Waiting", "No job waits.", overview.waiting.as_ref()))
+        (section("Running", "No job runs.", overview.running.as_ref()))
+    };
+    View { title: "Queue".into(), tab: Tab::Queue, command: "ares queue".into(), unix_ms: overview.now_unix_ms, main }
+}
+
+/// Leads to the reader's own jobs: a page that all readers share can't name them.
+pub(super) fn mine(visit: &Visit<'_>) -> Response<Body> {
+    frame::see_other(&match visit.user() {
+        Some(user) => query::of_user(&user),
+        None => query::address("/login", [("next", visit.address())]),
+    })
+}
+
+pub(super) async fn chosen(visit: &Visit<'_>) -> Result<View, Problem> {
+    let query = &visit.query;
+    let named = |field| Some(query.get(field).trim().to_owned()).into_iter().filter(|it| !it.is_empty()).collect();
+    let filter = v1::JobFilter {
+        users: named("user"),
+        tenants: named("tenant"),
+        names: named("name"),
+        nodes: named("node"),
+        states: named("state"),
+        ..Default::default()
+    };
+    let with_ended = !query.get("all").is_empty();
+    let ended = with_ended || STATES[6..].contains(&query.get("state"));
+    let mut reply = v1::ListJobsReply { next_page: query.get("page").to_owned(), ..Default::default() };
+    for _ in 0..EMPTY_PAGES {
+        let (read, page, filter) = (v1::ReadMode::Stale.into(), reply.next_page, Some(filter.clone()));
+        let request = &v1::ListJobsRequest { read, ended, limit: JOBS, page, filter, brief: true, by_id: false };
+        reply = visit.calls.read(|calls: Calls| async move { calls.jobs().list_jobs(request.clone()).await }).await?;
+        if !reply.jobs.is_empty() || reply.next_page.is_empty() {
+            break;
+        }
+    }
+    let mut command = vec!["ares".to_owned(), "queue".to_owned()];
+    for field in FIELDS.map(|(field, _)| field).into_iter().chain(["state"]).filter(|it| !query.get(it).is_empty()) {
+        command.extend([format!("--{field}"), query.get(field).to_owned()]);
+    }
+    command.extend(with_ended.then(|| "--all".to_owned()));
+    let now = words::now();
+    let main = html! {
+        (head(query))
+        section.card aria-label="Jobs" {
+            @if !reply.jobs.is_empty() { (jobs("The chosen jobs", reply.jobs.iter(), now)) }
+            @else if !reply.next_page.is_empty() { p.soft { "No such job was found so far." } }
+            @else if ended { p.soft { "There is no such job." } }
+            @else { p.soft { "No such job waits or runs. " a href=(query.with("/queue", "all", "true")) { "Ended ones too" } } }
+            (further(query, &reply.next_page))
+        }
+    };
+    let command = words::command(command.iter().map(String::as_str));
+    Ok(View { title: "Queue".into(), tab: Tab::Queue, command, unix_ms: now, main })
+}
+
+fn further(query: &Query, page: &str) -> Markup {
+    html! { @if !page.is_empty() { p { a href=(query.with("/queue", "page", page)) { "Further jobs" } } } }
+}
+
+fn head(query: &Query) -> Markup {
+    html! {
+        div.head {
+            h1 { "Queue" }
+            nav.tabs aria-label="Jobs" {
+                a href="/queue" aria-current=[query.is_empty().then_some("true")] { "All" }
+                a href="/queue?mine=true" { "Mine" }
+                a href="/queue?state=FAILED" aria-current=[(query.get("state") == "FAILED").then_some("true")] { "Failed" }
+            }
+        }
+        form.fields action="/queue" {
+            @for (field, label) in FIELDS { label.grow { (label) input name=(field) value=(query.get(field)); } }
+            label.grow {
+                "State"
+                select name="state" {
+                    option value="" { "any" }
+                    @for state in STATES {
+                        option value=(state) selected[query.get("state") == state] { (state.to_lowercase().replace('_', " ")) }
+                    }
+                }
+            }
+            label.check { input type="checkbox" name="all" value="true" checked[!query.get("all").is_empty()]; "Ended too" }
+            button { "Show" }
+        }
+    }
+}
+
+pub(super) fn jobs<'a>(label: &str, jobs: impl Iterator<Item = &'a v1::Job>, now: i64) -> Markup {
+    let rows = html! {
+        @for job in jobs {
+            tr {
+                th.job scope="row" {
+                    a href=(query::of_job(job.id)) { span.soft { (job::label(job)) } " " bdi { (job::name(job)) } }
+                }
+                td { (words::user(&job.user)) }
+                td { (words::badge(&job.state)) }
+                td.n data-unit="GPUs" { (proto::json::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string())) }
+                td data-unit="Starts" {
+                    @if job.latest_start_unix_ms != 0 { (glance::within(job.latest_start_unix_ms, now)) }
+                    @else if !job.reason_code.is_empty() { span.soft { "not known" } }
+                }
+                td.text { (place_or_reason(job)) }
+            }
+        }
+    };
+    html! { div.jobs { (table(label, &["Job", "User", "State", "#GPUs", "Starts", "Reason, or machines"], rows)) } }
+}
+
+fn place_or_reason(job: &v1::Job) -> Markup {
+    let last = job.attempts.last().filter(|_| job.result.is_some());
+    html! {
+        @if !job.reason.is_empty() { (job.reason) }
+        @else if let Some(last) = last {
+            (words::machines(last.nodes.iter()))
+            @if !last.text.is_empty() && job.state != "SUCCEEDED" { ": " bdi { (last.text) } }
+        }
+        @else { (words::machines(job.parts.iter().map(|part| &part.node))) }
+    }
+}
