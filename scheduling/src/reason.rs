@@ -425,7 +425,7 @@ impl Reason {
 
     /// The machines that there are could not run the job, were all of them idle and in service; or its tenant may never
     /// use so much.
-    pub(crate) fn is_hopeless(&self) -> bool {
+    pub fn is_hopeless(&self) -> bool {
         match self {
             Reason::NoSuchGpuType { .. }
             | Reason::Never { .. }
