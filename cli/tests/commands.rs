@@ -24,6 +24,7 @@ mod refusals;
 mod renewal;
 mod replicas;
 mod reservations;
+mod rest;
 mod sacct;
 mod scripts;
 mod secure;

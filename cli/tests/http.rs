@@ -12,21 +12,26 @@ use crate::cluster::{Cluster, SOON, USER};
 use crate::secure::token;
 
 /// The body of an answer that has this status. `request`: such as `GET /metrics`.
-fn ask(cluster: &Cluster, request: &str, body: &str, status: u16) -> String {
+pub fn ask(cluster: &Cluster, request: &str, body: &str, status: u16) -> String {
+    ask_with(cluster, request, "", body, status)
+}
+
+/// `headers`: whole lines. By HTTP/1.0 a streamed answer comes without chunks.
+pub fn ask_with(cluster: &Cluster, request: &str, headers: &str, body: &str, status: u16) -> String {
     let at = cluster.servers[0].as_str();
     let mut stream = TcpStream::connect(at).expect("it listens");
     stream.set_read_timeout(Some(SOON)).expect("a timeout");
-    let head = format!("{request} HTTP/1.1\r\nHost: {at}\r\nAres-User: {USER}\r\nConnection: close\r\n");
+    let head = format!("{request} HTTP/1.0\r\nHost: {at}\r\nAres-User: {USER}\r\n{headers}");
     let kind = format!("Content-Type: application/json\r\nContent-Length: {}\r\n", body.len());
     stream.write_all(format!("{head}{kind}\r\n{body}").as_bytes()).expect("sent");
     let mut text = String::new();
     stream.read_to_string(&mut text).expect("a text");
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or_else(|| panic!("{request}: {text:?}"));
-    assert!(head.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {text}");
+    assert!(head.starts_with(&format!("HTTP/1.0 {status} ")), "{request}: {text}");
     body.to_owned()
 }
 
-fn get(cluster: &Cluster, path: &str) -> Value {
+pub fn get(cluster: &Cluster, path: &str) -> Value {
     serde_json::from_str(&ask(cluster, &format!("GET {path}"), "", 200)).expect("JSON")
 }
 

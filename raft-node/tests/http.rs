@@ -363,13 +363,20 @@ async fn answers_have_the_form_that_the_document_tells() {
     // The leader's loops run from now on.
     assert_eq!(get(at, "/v1/nodes").await.status, 200);
     let _machine = Agent::register(&running).await;
-    let id = submit(at, "one", &job()).await.json()["id"].to_string();
+    let id = submit(at, "one", &json!({ "command": ["true"], "items": [1, 2] })).await.json()["id"].to_string();
+    let ahead = json!({ "nodes": ["n1"], "duration_ms": 3_600_000 });
+    for (things, body) in [("tenants", json!({})), ("priorities", json!({ "value": 5 })), ("reservations", ahead)] {
+        let json = [("Content-Type", "application/json")];
+        let made = ask(at, &format!("PUT /v1/{things}/n1"), &json, &body.to_string()).await;
+        assert_eq!(made.status, 201, "{made:?}");
+    }
     let document = get(at, "/openapi.json").await.json();
     let mut wrong = Vec::new();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         let schema = &methods["get"]["responses"]["200"]["content"]["application/json"]["schema"];
-        if !schema.is_null() {
-            let answer = get(at, &path.replace("{id}", &id).replace("{name}", "n1")).await;
+        // Files take a real agent.
+        if !schema.is_null() && !path.ends_with("/files") {
+            let answer = get(at, &path.replace("{id}", &id).replace("{name}", "n1").replace("{index}", "1")).await;
             assert_eq!(answer.status, 200, "{path}: {answer:?}");
             compare(&document, schema, &answer.json(), path, &mut wrong);
         }

@@ -44,6 +44,11 @@ impl Asked {
         serde_json::from_value(self.parameters.clone()).map_err(|error| Problem::of_request(error.to_string()))
     }
 
+    /// The body in a type of its own.
+    pub(crate) fn body<T: DeserializeOwned>(&self) -> Result<T, Problem> {
+        T::deserialize(&self.body).map_err(|error| Problem::of_field("body", error.to_string()))
+    }
+
     /// The id of the change that the request asks for.
     pub(crate) fn request_id(&self) -> Result<Bytes, Problem> {
         let Some(named) = self.headers.get(KEY) else { return Ok(client::request_id()) };
@@ -104,6 +109,9 @@ pub(crate) async fn body(operation: &'static Value, headers: &HeaderMap, body: B
     if schema.is_null() {
         return Ok(Value::Null);
     }
+    if operation["requestBody"]["required"] != true && http_body::Body::is_end_stream(&body) {
+        return Ok(Value::Object(Map::new()));
+    }
     check_kind(headers)?;
     let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     if let Some(length) = length.filter(|length| *length > BODY_BYTES as u64) {
@@ -118,16 +126,28 @@ pub(crate) async fn body(operation: &'static Value, headers: &HeaderMap, body: B
         true => too_large("more bytes"),
         false => Problem::of_request(format!("the body broke off: {error}")),
     })?;
-    let value: Value = serde_json::from_slice(&read.to_bytes())
-        .map_err(|error| Problem::of_field("body", format!("it is no JSON: {error}")))?;
+    let value = parsed(&read.to_bytes()).map_err(|what| Problem::of_field("body", what))?;
     let mut faults = Vec::new();
     schema::check(&value, schema, "", &mut faults);
     if faults.is_empty() { Ok(value) } else { Err(Problem::of_fields(faults)) }
 }
 
+fn parsed(bytes: &[u8]) -> Result<Value, String> {
+    let text = std::str::from_utf8(bytes).map_err(|error| {
+        let at = error.valid_up_to();
+        format!("byte {at} is {:#04x}; it takes JSON in UTF-8", bytes[at])
+    })?;
+    // Editors and shells of Windows begin a text with this mark.
+    match text.trim_start_matches('\u{feff}').trim_end() {
+        "" => Err("it is empty; it takes a JSON object".to_owned()),
+        text if text.contains('\0') => Err("it has the byte 0, as UTF-16 does; it takes JSON in UTF-8".to_owned()),
+        text => serde_json::from_str(text).map_err(|error| format!("it is no JSON: {error}")),
+    }
+}
+
 fn too_large(has: &str) -> Problem {
-    let what = format!("body: it has {has}; at most {BODY_BYTES}");
-    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, reason::TOO_LARGE, what)
+    let wrong = Problem::of_field("body", format!("it has {has}; at most {BODY_BYTES}"));
+    Problem { status: StatusCode::PAYLOAD_TOO_LARGE, reason: reason::TOO_LARGE.name.to_owned(), ..wrong }
 }
 
 /// A page of another site can send a form or a plain text without asking, but no JSON.
@@ -135,8 +155,8 @@ fn check_kind(headers: &HeaderMap) -> Result<(), Problem> {
     let said = |name| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let (kind, encoding) = (said(CONTENT_TYPE), said(CONTENT_ENCODING));
     let refused = |name: &str, has: &str, wanted: &str| {
-        let detail = format!("{name}: {has:?}; it takes {wanted}");
-        Err(Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, reason::INVALID_ARGUMENT, detail))
+        let wrong = Problem::of_field(name, format!("{has:?}; it takes {wanted}"));
+        Err(Problem { status: StatusCode::UNSUPPORTED_MEDIA_TYPE, ..wrong })
     };
     if !kind.split(';').next().unwrap_or_default().trim().eq_ignore_ascii_case(JSON) {
         return refused("Content-Type", kind, JSON);
@@ -173,6 +193,14 @@ mod tests {
             let problem = parameters(list, &[], query).expect_err(query);
             let [(its, what)] = problem.fields.as_slice() else { panic!("{problem:?}") };
             assert!(its == field && what.contains(part), "{problem:?}");
+        }
+    }
+
+    #[test]
+    fn another_encoding_is_named() {
+        assert_eq!(parsed(b"\xef\xbb\xbf{}\r\n"), Ok(json!({})));
+        for (bytes, part) in [(&b"\"\xe4\""[..], "byte 1 is 0xe4"), (b"{\0}\0", "UTF-16"), (b" \n", "it is empty")] {
+            assert!(parsed(bytes).is_err_and(|what| what.contains(part)), "{part}");
         }
     }
 

@@ -5,12 +5,12 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use proto::client::{MAX_MESSAGE, PASS_ON, USER, classify};
+use proto::client::{CLUSTER, MAX_MESSAGE, PASS_ON, USER, classify};
 use proto::retry::{Action, Event, Retry};
 use proto::v1::cluster_client::ClusterClient;
 use proto::v1::jobs_client::JobsClient;
 use proto::v1::keyspace_client::KeyspaceClient;
-use proto::{Failure, Rpc, error, reason};
+use proto::{Failure, Rpc, error, reason, v1};
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
@@ -42,10 +42,12 @@ pub(crate) struct Calls {
 
 impl Calls {
     pub(crate) fn new(inside: Inside, met: Option<Met>, asked: &HeaderMap) -> Self {
-        let shown = [AUTHORIZATION, HeaderName::from_static(USER)].into_iter().filter_map(|name| {
-            let value = asked.get(&name)?.clone();
-            Some((name, value))
-        });
+        let shown = [AUTHORIZATION, HeaderName::from_static(USER), HeaderName::from_static(CLUSTER)]
+            .into_iter()
+            .filter_map(|name| {
+                let value = asked.get(&name)?.clone();
+                Some((name, value))
+            });
         Self { inside, met, headers: shown.collect(), passes_on: false }
     }
 
@@ -59,6 +61,20 @@ impl Calls {
 
     pub(crate) fn keyspace(self) -> KeyspaceClient<Self> {
         KeyspaceClient::new(self).max_decoding_message_size(MAX_MESSAGE)
+    }
+
+    /// Refuses these fields below feature level 2: a leader of an earlier release would silently drop them.
+    pub(crate) async fn needs_level_2(&self, fields: &[&str]) -> Result<(), Problem> {
+        if fields.is_empty() {
+            return Ok(());
+        }
+        let call = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
+        let level = self.read(call).await?.level.max(1);
+        if level < 2 {
+            let what = format!("{} needs feature level 2, the cluster uses {level}", fields.join(", "));
+            return Err(error::refusal(reason::LEVEL_TOO_OLD, what).into());
+        }
+        Ok(())
     }
 
     /// The answer to a call that changes nothing. It is repeated while no leader answers.
@@ -112,7 +128,7 @@ impl Calls {
                     // The leader may have what this replica lacks.
                     calls.passes_on |= failure.reason == reason::REVISION_NOT_LOCAL.name;
                     match classify(&failure) {
-                        None => return Err((last, false)),
+                        None | Some(Event::Stranger) => return Err((last, false)),
                         Some(Event::NotLeader(_)) => Event::NotLeader(None),
                         Some(next) => {
                             may_count |= next == Event::Lost;

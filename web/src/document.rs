@@ -6,13 +6,23 @@ use serde_json::Value;
 
 const PATHS: &str = include_str!("../openapi/paths.json");
 const SCHEMAS: &str = include_str!("../openapi/schemas.json");
+/// Further paths, each file with the schemas that only they have.
+const PARTS: [&str; 2] = [include_str!("../openapi/output.json"), include_str!("../openapi/operators.json")];
 
 pub(crate) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let read = |text: &str| serde_json::from_str::<Value>(text).expect("the tests read it");
     let mut document = read(PATHS);
     document["components"]["schemas"] = read(SCHEMAS);
+    PARTS.into_iter().for_each(|part| merge(&mut document, read(part)));
     document
 });
+
+fn merge(into: &mut Value, part: Value) {
+    match part {
+        Value::Object(keys) if into.is_object() => keys.into_iter().for_each(|(key, part)| merge(&mut into[key], part)),
+        part => *into = part,
+    }
+}
 
 /// What the document says of a method of a path.
 pub(crate) fn operation(path: &str, method: &str) -> &'static Value {

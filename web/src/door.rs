@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either};
+use proto::client::Transport;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::codegen::http::header::CONTENT_TYPE;
@@ -16,7 +17,8 @@ use trust::Met;
 
 use crate::routes;
 
-/// Requests of a replica that wait for news at a time: event streams, and those that wait for the end of a job.
+/// Requests of a replica that wait for news at a time: event streams, output and files, and those that wait for the end
+/// of a job.
 const WAITING: usize = 1_000;
 
 /// What the door asks its replica.
@@ -28,6 +30,9 @@ pub trait Host: Send + Sync + 'static {
     fn machine(&self) -> String;
 
     fn is_secure(&self) -> bool;
+
+    /// A connection to the agent of this machine, made when it is first used; `None` if there is no such machine.
+    fn agent(&self, node: &str) -> Option<Transport>;
 
     /// The proven name of a caller; `None` in an open cluster, and for strangers.
     fn name_of(&self, met: Option<&Met>, headers: &HeaderMap) -> Option<String>;

@@ -17,19 +17,19 @@ use tonic::Streaming;
 use tonic::body::Body;
 use tonic::codegen::http::{Response, StatusCode};
 
-use crate::answer;
 use crate::asked::Asked;
 use crate::calls::Calls;
 use crate::door::House;
 use crate::problem::Problem;
+use crate::{answer, ids};
 
-const KIND: &str = "text/event-stream";
+pub(crate) const KIND: &str = "text/event-stream";
 /// The revision after which a reader goes on; browsers send it by themselves.
-const LAST: &str = "last-event-id";
+pub(crate) const LAST: &str = "last-event-id";
 /// A quiet stream says something after this time, so that proxies keep it, and readers that are gone are noticed.
-const QUIET: Duration = Duration::from_secs(10);
+pub(crate) const QUIET: Duration = Duration::from_secs(10);
 /// After this time a reader may try again, in ms.
-const AGAIN_MS: u64 = 1_000;
+pub(crate) const AGAIN_MS: u64 = 1_000;
 
 /// A place among the requests that wait for news, as long as the result lives.
 pub(crate) fn place(house: &House) -> Result<OwnedSemaphorePermit, Problem> {
@@ -44,10 +44,12 @@ pub(crate) fn place(house: &House) -> Result<OwnedSemaphorePermit, Problem> {
 struct Watch {
     prefix: String,
     from: u64,
+    jobs: Option<String>,
 }
 
 pub(crate) async fn watch(asked: &Asked, house: &House) -> Result<Response<Body>, Problem> {
-    let Watch { prefix, from } = asked.parameters()?;
+    let Watch { prefix, from, jobs } = asked.parameters()?;
+    let jobs = jobs.as_deref().map(ids::parse).transpose()?;
     let place = place(house)?;
     let seen = match asked.headers.get(LAST).filter(|last| !last.is_empty()) {
         Some(last) => last
@@ -67,7 +69,7 @@ pub(crate) async fn watch(asked: &Asked, house: &House) -> Result<Response<Body>
     };
     let changes = asked.calls.read(call).await?;
     let first = format!("retry: {AGAIN_MS}\nid: {seen}\n\n");
-    let body = StreamBody::new(messages(first, changes, place));
+    let body = StreamBody::new(messages(first, changes, jobs, place));
     Ok(answer::of_body(StatusCode::OK, KIND, Body::new(body)))
 }
 
@@ -80,22 +82,33 @@ async fn newest(calls: &Calls) -> Result<u64, Problem> {
     Ok(calls.read(call).await?.revision)
 }
 
-/// `place` is free once the reader is gone.
+/// `jobs`: the keys of these alone are told. `place` is free once the reader is gone.
 fn messages(
     first: String,
     changes: Streaming<v1::WatchReply>,
+    jobs: Option<Vec<v1::IdRange>>,
     place: OwnedSemaphorePermit,
 ) -> impl Stream<Item = Result<Frame<Bytes>, Infallible>> {
-    let later = stream::unfold((changes, place), |(mut changes, place)| async move {
-        let text = match tokio::time::timeout(QUIET, changes.message()).await {
-            Ok(Ok(Some(reply))) => message(&reply),
-            // The reader comes back, here or at another replica, and is told what is wrong.
-            Ok(Ok(None) | Err(_)) => return None,
-            Err(_) => ":\n\n".to_owned(),
-        };
-        Some((text, (changes, place)))
+    let later = stream::unfold((changes, jobs, place), |(mut changes, jobs, place)| async move {
+        let text = next(&mut changes, jobs.as_deref()).await?;
+        Some((text, (changes, jobs, place)))
     });
     stream::once(ready(first)).chain(later).map(|text| Ok::<_, Infallible>(Frame::data(Bytes::from(text))))
+}
+
+/// `None`: the stream has ended. The reader comes back, here or at another replica, and is told what is wrong.
+async fn next(changes: &mut Streaming<v1::WatchReply>, jobs: Option<&[v1::IdRange]>) -> Option<String> {
+    let (until, mut quiet) = (tokio::time::Instant::now() + QUIET, ":\n\n".to_owned());
+    while let Ok(reply) = tokio::time::timeout_at(until, changes.message()).await {
+        let mut reply = reply.ok()??;
+        let is_progress = reply.events.is_empty();
+        reply.events.retain(|event| jobs.is_none_or(|jobs| ids::has_key(jobs, &event.key)));
+        if is_progress || !reply.events.is_empty() || tokio::time::Instant::now() >= until {
+            return Some(message(&reply));
+        }
+        quiet = message(&reply);
+    }
+    Some(quiet)
 }
 
 /// All changes of one revision. Without any the id alone tells how far the stream has come.

@@ -90,6 +90,10 @@ mod tests {
             self.is_secure
         }
 
+        fn agent(&self, _: &str) -> Option<proto::client::Transport> {
+            None
+        }
+
         fn name_of(&self, _: Option<&Met>, _: &HeaderMap) -> Option<String> {
             None
         }

@@ -3,21 +3,23 @@
 use std::time::{Duration, Instant};
 
 use proto::json::{Clock, Ran};
-use proto::{reason, v1};
+use proto::v1;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::header::LOCATION;
 use tonic::codegen::http::{HeaderValue, Response, StatusCode};
 
-use crate::answer;
 use crate::asked::Asked;
 use crate::calls::Calls;
 use crate::door::House;
 use crate::events::place;
 use crate::problem::Problem;
 use crate::submission::{Submission, in_its_words};
+use crate::{answer, ids};
 
+/// The states of jobs that have ended.
+pub(crate) const OUTCOMES: [&str; 5] = ["SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED"];
 /// How long a list goes on to further pages while none of their jobs is chosen.
 const LOOKS: Duration = Duration::from_secs(2);
 /// Time between two tries to follow a job whose replica lost touch with its group.
@@ -33,28 +35,35 @@ struct List {
     tenant: Option<String>,
     name: Option<String>,
     state: Option<String>,
+    jobs: Option<String>,
 }
 
 impl List {
-    fn chooses(&self, job: &v1::Job) -> bool {
-        let (tenant, name) =
-            job.spec.as_ref().map(|spec| (spec.tenant.as_str(), spec.name.as_str())).unwrap_or_default();
-        let wanted = [(&self.user, &*job.user), (&self.tenant, tenant), (&self.name, name), (&self.state, &*job.state)];
-        wanted.into_iter().all(|(wanted, has)| wanted.as_ref().is_none_or(|wanted| wanted == has))
+    fn filter(&self) -> Result<v1::JobFilter, Problem> {
+        let one = |wanted: &Option<String>| wanted.iter().cloned().collect();
+        Ok(v1::JobFilter {
+            users: one(&self.user),
+            tenants: one(&self.tenant),
+            names: one(&self.name),
+            states: one(&self.state),
+            ids: self.jobs.as_deref().map(ids::parse).transpose()?.unwrap_or_default(),
+            ..Default::default()
+        })
     }
 }
 
 pub(crate) async fn list(asked: &Asked) -> Result<Response<Body>, Problem> {
     let (list, began): (List, Instant) = (asked.parameters()?, Instant::now());
-    let mut page = list.page.clone();
+    let (mut page, filter) = (list.page.clone(), list.filter()?);
+    let ended = list.ended || list.state.as_deref().is_some_and(|state| OUTCOMES.contains(&state));
     let reply = loop {
-        let request = v1::ListJobsRequest { ended: list.ended, limit: list.limit, page, ..Default::default() };
+        let filter = Some(filter.clone());
+        let request = v1::ListJobsRequest { ended, limit: list.limit, page, filter, ..Default::default() };
         let call = |calls: Calls| {
             let request = request.clone();
             async move { calls.jobs().list_jobs(request).await }
         };
-        let mut reply = asked.calls.read(call).await?;
-        reply.jobs.retain(|job| list.chooses(job));
+        let reply = asked.calls.read(call).await?;
         if !reply.jobs.is_empty() || reply.next_page.is_empty() || began.elapsed() > LOOKS {
             break reply;
         }
@@ -100,11 +109,15 @@ pub(crate) async fn show(asked: &Asked, house: &House) -> Result<Response<Body>,
             ended(&asked.calls, id, Instant::now() + Duration::from_millis(wait_ms)).await?
         }
     };
-    let clock = if job.result.is_none() { clock(&asked.calls).await } else { None };
-    Ok(answer::json(StatusCode::OK, &shown(&job, clock)))
+    Ok(told(&asked.calls, &job).await)
 }
 
-async fn found(calls: &Calls, id: u64) -> Result<v1::Job, Problem> {
+pub(crate) async fn told(calls: &Calls, job: &v1::Job) -> Response<Body> {
+    let clock = if job.result.is_none() { clock(calls).await } else { None };
+    answer::json(StatusCode::OK, &shown(job, clock))
+}
+
+pub(crate) async fn found(calls: &Calls, id: u64) -> Result<v1::Job, Problem> {
     let request = v1::GetJobRequest { job_id: id, ..Default::default() };
     calls.read(|calls| async move { calls.jobs().get_job(request).await }).await
 }
@@ -176,18 +189,8 @@ pub(crate) async fn preview(asked: &Asked) -> Result<Response<Body>, Problem> {
 
 /// The submission that the request's body describes.
 async fn request_of(asked: &Asked) -> Result<v1::SubmitJobRequest, Problem> {
-    let submission: Submission =
-        serde_json::from_value(asked.body.clone()).map_err(|error| Problem::of_field("body", error.to_string()))?;
-    let newer = submission.newer();
-    if !newer.is_empty() {
-        // A leader of an earlier release would silently drop them.
-        let call = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
-        let level = asked.calls.read(call).await?.level.max(1);
-        if level < 2 {
-            let what = format!("{} needs feature level 2, the cluster uses {level}", newer.join(", "));
-            return Err(Problem::new(StatusCode::CONFLICT, reason::LEVEL_TOO_OLD, what));
-        }
-    }
+    let submission: Submission = asked.body()?;
+    asked.calls.needs_level_2(&submission.newer()).await?;
     let job = Some(submission.into_spec()?);
     Ok(v1::SubmitJobRequest { request_id: asked.request_id()?, job, user: asked.user.clone() })
 }
@@ -222,7 +225,5 @@ pub(crate) async fn steer(asked: &Asked, how: Steer) -> Result<Response<Body>, P
         }
     };
     asked.calls.change(call).await?;
-    let mut done = Response::new(Body::empty());
-    *done.status_mut() = StatusCode::NO_CONTENT;
-    Ok(done)
+    Ok(answer::done())
 }

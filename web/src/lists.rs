@@ -1,9 +1,8 @@
-//! Machines, tenants, keys and the replica itself.
+//! Machines, keys and the replica itself.
 
 use std::time::Duration;
 
 use proto::v1::metrics_client::MetricsClient;
-use proto::v1::tenants_client::TenantsClient;
 use proto::{reason, v1};
 use serde::Deserialize;
 use serde_json::json;
@@ -71,16 +70,6 @@ pub(crate) async fn node(asked: &Asked) -> Result<Response<Body>, Problem> {
     }
 }
 
-pub(crate) async fn tenants(asked: &Asked) -> Result<Response<Body>, Problem> {
-    let call = |calls: Calls| async move {
-        let mut tenants = TenantsClient::new(calls).max_decoding_message_size(proto::client::MAX_MESSAGE);
-        tenants.list_tenants(v1::ListTenantsRequest::default()).await
-    };
-    let reply = asked.calls.read(call).await?;
-    let tenants: Vec<_> = reply.tenants.iter().map(proto::json::tenant).collect();
-    Ok(answer::json(StatusCode::OK, &json!({ "tenants": tenants })))
-}
-
 pub(crate) async fn keys(asked: &Asked) -> Result<Response<Body>, Problem> {
     let Paged { limit, page, prefix } = asked.parameters()?;
     let request = v1::GetRequest { key: prefix, prefix: true, limit, after: page, ..Default::default() };
@@ -105,6 +94,11 @@ async fn status(asked: &Asked) -> Result<v1::StatusReply, Problem> {
 pub(crate) async fn cluster(asked: &Asked, house: &House) -> Result<Response<Body>, Problem> {
     let status = status(asked).await?;
     Ok(answer::json(StatusCode::OK, &proto::json::status(&house.host.address(), &status)))
+}
+
+pub(crate) async fn version(asked: &Asked) -> Result<Response<Body>, Problem> {
+    let v1::StatusReply { version, level, known_level, .. } = status(asked).await?;
+    Ok(answer::json(StatusCode::OK, &json!({ "version": version, "level": level.max(1), "known_level": known_level })))
 }
 
 /// For load balancers: whether the replica can answer more than its own status.

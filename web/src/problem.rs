@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use proto::Failure;
 use proto::reason::{self, Reason};
-use serde_json::json;
+use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::header::{ALLOW, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use tonic::codegen::http::{HeaderValue, Response, StatusCode};
@@ -52,21 +52,40 @@ impl Problem {
         Self::new(StatusCode::NOT_FOUND, reason::NOT_FOUND, detail)
     }
 
+    /// A field names what is not there.
+    pub(crate) fn missing(field: &str, what: impl Into<String>) -> Self {
+        let reason = reason::NOT_FOUND.name.to_owned();
+        Self { status: StatusCode::NOT_FOUND, reason, ..Self::of_field(field, what) }
+    }
+
+    /// With the fields of this body of which the cluster's text speaks: `weight is 0, must be 1 to 1000000; ...`.
+    pub(crate) fn naming(mut self, body: &Value) -> Self {
+        if self.fields.is_empty() {
+            let clauses = self.detail.split("; ").filter_map(|clause| clause.split_once(' '));
+            let given = clauses.filter(|(field, _)| body.get(field).is_some());
+            self.fields = given.map(|(field, what)| (field.to_owned(), what.to_owned())).collect();
+        }
+        self
+    }
+
     pub(crate) fn no_method(detail: String, allow: String) -> Self {
         Self { allow, ..Self::new(StatusCode::METHOD_NOT_ALLOWED, reason::INVALID_ARGUMENT, detail) }
     }
 
-    pub(crate) fn into_response(self) -> Response<Body> {
+    pub(crate) fn document(&self) -> Value {
         let fields = self.fields.iter().map(|(field, what)| json!({ "field": field, "detail": what }));
-        let body = json!({
+        json!({
             "status": self.status.as_u16(),
             "reason": self.reason,
             "detail": self.detail,
             "advice": reason::find(&self.reason).map(|reason| reason.advice),
             "fields": fields.collect::<Vec<_>>(),
             "retry_after_ms": self.retry_after.map(|after| after.as_millis() as u64),
-        });
-        let mut answer = answer::json(self.status, &body);
+        })
+    }
+
+    pub(crate) fn into_response(self) -> Response<Body> {
+        let mut answer = answer::json(self.status, &self.document());
         let headers = answer.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(KIND));
         if self.status == StatusCode::UNAUTHORIZED {

@@ -9,8 +9,9 @@ use crate::asked::{self, Asked, decoded};
 use crate::calls::{Calls, Inside};
 use crate::document::{DOCUMENT, operation};
 use crate::door::House;
+use crate::operators::{self, Kind};
 use crate::problem::Problem;
-use crate::{answer, events, guard, jobs, lists};
+use crate::{answer, events, files, guard, jobs, lists, logs, manual, tasks};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
@@ -20,9 +21,24 @@ enum Route {
     ShowJob,
     WhyJob,
     Steer(jobs::Steer),
+    ReadLogs,
+    ListFiles,
+    FetchFile,
+    EndedTasks,
+    ShowTask,
+    CancelTasks,
     ListNodes,
     ShowNode,
-    ListTenants,
+    DrainNode,
+    ResumeNode,
+    List(Kind),
+    Show(Kind),
+    Put(Kind),
+    Delete(Kind),
+    ShowPolicy,
+    SetPolicy,
+    Version,
+    Manual,
     ListKeys,
     WatchKeys,
     ShowCluster,
@@ -33,7 +49,7 @@ enum Route {
 }
 
 /// All routes, by the methods and paths of the document.
-const ROUTES: [(Route, &str, &str); 19] = [
+const ROUTES: &[(Route, &str, &str)] = &[
     (Route::ListJobs, "get", "/v1/jobs"),
     (Route::SubmitJob, "post", "/v1/jobs"),
     (Route::PreviewJob, "post", "/v1/preview"),
@@ -43,9 +59,32 @@ const ROUTES: [(Route, &str, &str); 19] = [
     (Route::Steer(jobs::Steer::Hold), "post", "/v1/jobs/{id}/hold"),
     (Route::Steer(jobs::Steer::Release), "post", "/v1/jobs/{id}/release"),
     (Route::Steer(jobs::Steer::Requeue), "post", "/v1/jobs/{id}/requeue"),
+    (Route::ReadLogs, "get", "/v1/jobs/{id}/logs"),
+    (Route::ListFiles, "get", "/v1/jobs/{id}/files"),
+    (Route::FetchFile, "get", "/v1/jobs/{id}/files/{path}"),
+    (Route::EndedTasks, "get", "/v1/jobs/{id}/tasks"),
+    (Route::ShowTask, "get", "/v1/jobs/{id}/tasks/{index}"),
+    (Route::CancelTasks, "post", "/v1/jobs/{id}/cancel-tasks"),
     (Route::ListNodes, "get", "/v1/nodes"),
     (Route::ShowNode, "get", "/v1/nodes/{name}"),
-    (Route::ListTenants, "get", "/v1/tenants"),
+    (Route::DrainNode, "post", "/v1/nodes/{name}/drain"),
+    (Route::ResumeNode, "post", "/v1/nodes/{name}/resume"),
+    (Route::List(Kind::Tenant), "get", "/v1/tenants"),
+    (Route::Show(Kind::Tenant), "get", "/v1/tenants/{name}"),
+    (Route::Put(Kind::Tenant), "put", "/v1/tenants/{name}"),
+    (Route::Delete(Kind::Tenant), "delete", "/v1/tenants/{name}"),
+    (Route::List(Kind::Priority), "get", "/v1/priorities"),
+    (Route::Show(Kind::Priority), "get", "/v1/priorities/{name}"),
+    (Route::Put(Kind::Priority), "put", "/v1/priorities/{name}"),
+    (Route::Delete(Kind::Priority), "delete", "/v1/priorities/{name}"),
+    (Route::List(Kind::Reservation), "get", "/v1/reservations"),
+    (Route::Show(Kind::Reservation), "get", "/v1/reservations/{name}"),
+    (Route::Put(Kind::Reservation), "put", "/v1/reservations/{name}"),
+    (Route::Delete(Kind::Reservation), "delete", "/v1/reservations/{name}"),
+    (Route::ShowPolicy, "get", "/v1/policy"),
+    (Route::SetPolicy, "put", "/v1/policy"),
+    (Route::Version, "get", "/version"),
+    (Route::Manual, "get", "/docs"),
     (Route::ListKeys, "get", "/v1/keys"),
     (Route::WatchKeys, "get", "/v1/events"),
     (Route::ShowCluster, "get", "/v1/cluster"),
@@ -89,9 +128,24 @@ async fn answered(inside: Inside, house: House, request: Request<Body>) -> Resul
         Route::ShowJob => jobs::show(&asked, &house).await,
         Route::WhyJob => jobs::why(&asked).await,
         Route::Steer(how) => jobs::steer(&asked, how).await,
+        Route::ReadLogs => logs::read(&asked, &house).await,
+        Route::ListFiles => files::list(&asked, &house).await,
+        Route::FetchFile => files::fetch(&asked, &house).await,
+        Route::EndedTasks => tasks::ended(&asked).await,
+        Route::ShowTask => tasks::show(&asked).await,
+        Route::CancelTasks => tasks::cancel(&asked).await,
         Route::ListNodes => lists::nodes(&asked).await,
         Route::ShowNode => lists::node(&asked).await,
-        Route::ListTenants => lists::tenants(&asked).await,
+        Route::DrainNode => operators::drain(&asked).await,
+        Route::ResumeNode => operators::resume(&asked).await,
+        Route::List(kind) => operators::list(&asked, kind).await,
+        Route::Show(kind) => operators::show(&asked, kind).await,
+        Route::Put(kind) => operators::put(&asked, kind).await,
+        Route::Delete(kind) => operators::delete(&asked, kind).await,
+        Route::ShowPolicy => operators::policy(&asked).await,
+        Route::SetPolicy => operators::set_policy(&asked).await,
+        Route::Version => lists::version(&asked).await,
+        Route::Manual => Ok(manual::page()),
         Route::ListKeys => lists::keys(&asked).await,
         Route::WatchKeys => events::watch(&asked, &house).await,
         Route::ShowCluster => lists::cluster(&asked, &house).await,
@@ -105,7 +159,7 @@ async fn answered(inside: Inside, house: House, request: Request<Body>) -> Resul
 fn find(method: &Method, path: &str) -> Result<Found, Problem> {
     let word = if method == Method::HEAD { "get".to_owned() } else { method.as_str().to_ascii_lowercase() };
     let mut others = Vec::new();
-    for (route, its, pattern) in ROUTES {
+    for (route, its, pattern) in ROUTES.iter().copied() {
         match matched(pattern, path) {
             Some(path) if its == word => return Ok(Found { route, operation: operation(pattern, its), path }),
             Some(_) => others.push(its.to_ascii_uppercase()),
@@ -113,7 +167,7 @@ fn find(method: &Method, path: &str) -> Result<Found, Problem> {
         }
     }
     if others.is_empty() {
-        return Err(Problem::not_found(format!("there is no {path}; /openapi.json lists what there is")));
+        return Err(Problem::not_found(format!("there is no {path}; /docs lists what there is")));
     }
     let allowed = others.join(", ");
     Err(Problem::no_method(format!("{method} {path}: it takes {allowed}"), allowed))
@@ -121,7 +175,10 @@ fn find(method: &Method, path: &str) -> Result<Found, Problem> {
 
 /// The parameters of a path that has this pattern.
 fn matched(pattern: &str, path: &str) -> Option<Vec<(String, String)>> {
-    let (wanted, given): (Vec<&str>, Vec<&str>) = (pattern.split('/').collect(), path.split('/').collect());
+    let wanted: Vec<&str> = pattern.split('/').collect();
+    // The path of a file has slashes of its own.
+    let most = if pattern.ends_with("{path}") { wanted.len() } else { usize::MAX };
+    let given: Vec<&str> = path.splitn(most, '/').collect();
     if wanted.len() != given.len() {
         return None;
     }

@@ -8,6 +8,8 @@ use crate::problem::Fault;
 
 /// Longest value that a fault shows, in characters.
 const SHOWN: usize = 64;
+/// Most faults that are told: a large body may have a million.
+const FAULTS: usize = 32;
 
 /// Adds what is wrong with the value. `field`: its name, empty for the whole.
 pub(crate) fn check(value: &Value, schema: &'static Value, field: &str, faults: &mut Vec<Fault>) {
@@ -64,7 +66,12 @@ fn object(value: &Value, schema: &'static Value, field: &str, faults: &mut Vec<F
             Some(own) => check(value, own, &name(key), faults),
             None if others.is_object() => check(value, others, &name(key), faults),
             None if known.is_null() => {}
-            None => refuse(&name(key), "there is no such field".to_owned(), faults),
+            None if faults.len() >= FAULTS => {}
+            None => {
+                let names: Vec<&str> = known.as_object().into_iter().flatten().map(|(name, _)| name.as_str()).collect();
+                let key: String = key.chars().take(SHOWN).collect();
+                refuse(&name(&key), format!("there is no such field; there is {}", names.join(", ")), faults);
+            }
         }
     }
 }
@@ -109,7 +116,9 @@ fn is_of(value: &Value, kind: &str) -> bool {
 }
 
 fn refuse(field: &str, what: String, faults: &mut Vec<Fault>) {
-    faults.push((if field.is_empty() { "body".to_owned() } else { field.to_owned() }, what));
+    if faults.len() < FAULTS {
+        faults.push((if field.is_empty() { "body".to_owned() } else { field.to_owned() }, what));
+    }
 }
 
 fn shown(value: &Value) -> String {
@@ -159,6 +168,7 @@ mod tests {
         assert_eq!(faults(&json!([1]), "Submission").len(), 1);
         let long = json!({ "command": "x".repeat(100_000) });
         assert!(faults(&long, "Submission")[0].1.len() < 200);
+        assert_eq!(faults(&json!({ "command": vec![0; 100_000] }), "Submission").len(), FAULTS);
     }
 
     /// The documents that `-o json` prints are the answers. A new key needs a line in `openapi/schemas.json`.

@@ -51,6 +51,7 @@ pub(crate) struct Submission {
     reservation: String,
     array: Vec<(u32, u32)>,
     array_limit: u32,
+    items: Vec<serde_json::Value>,
     labels: HashMap<String, String>,
     env: HashMap<String, String>,
     directory: String,
@@ -90,6 +91,7 @@ impl Submission {
     pub(crate) fn newer(&self) -> Vec<&'static str> {
         let newer = [
             ("script", !self.script.is_empty()),
+            ("items", !self.items.is_empty()),
             ("nice", self.nice != 0),
             ("devices", !self.devices.is_empty()),
             ("stdout", !self.stdout.is_empty()),
@@ -110,8 +112,7 @@ impl Submission {
         // The document has them checked.
         let ms = |time: &str| time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_millisecond);
         let (kill_grace_ms, shape) = (self.grace_ms(), self.shape()?);
-        let ranges: Vec<v1::IndexRange> =
-            self.array.iter().map(|(first, last)| v1::IndexRange { first: *first, last: *last }).collect();
+        let ranges = self.ranges()?;
         let array = (!ranges.is_empty()).then_some(v1::Array { ranges, throttle: self.array_limit });
         let retry = v1::Retry {
             max: self.retries.unwrap_or(RETRIES),
@@ -145,6 +146,19 @@ impl Submission {
             devices: self.devices.clone(),
             body: Some(self.into_body()),
         })
+    }
+
+    /// The indexes of the tasks: those that are named, or one for each item.
+    fn ranges(&self) -> Result<Vec<v1::IndexRange>, Problem> {
+        let range = |(first, last): &(u32, u32)| v1::IndexRange { first: *first, last: *last };
+        let last_item = (self.items.len() as u32).checked_sub(1);
+        match (last_item, self.array.iter().map(|(_, last)| *last).max()) {
+            (Some(last), None) => Ok(vec![range(&(0, last))]),
+            (Some(last), Some(named)) if named > last => {
+                Err(Problem::of_field("array", format!("it names index {named}; the last of items is {last}")))
+            }
+            _ => Ok(self.array.iter().map(range).collect()),
+        }
     }
 
     fn grace_ms(&self) -> u64 {
@@ -189,8 +203,14 @@ impl Submission {
 
     fn into_body(self) -> v1::Body {
         let gpu_indexes = self.is_by_index();
-        let attached =
-            v1::Attached { script: self.script, stdout: self.stdout, stderr: self.stderr, ..Default::default() };
+        let attached = v1::Attached {
+            script: self.script,
+            items: self.items.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"),
+            json_items: !self.items.is_empty(),
+            stdout: self.stdout,
+            stderr: self.stderr,
+            ..Default::default()
+        };
         let mount = |Mount { source, target, read_only }| v1::Mount { source, target, read_only };
         v1::Body {
             argv: self.command,

@@ -1,5 +1,7 @@
 //! What the HTTP door asks of its replica. The document in `web/` tells what it offers.
 
+use proto::Client;
+use proto::client::{Identity, Transport};
 use tonic::codegen::http::HeaderMap;
 use trust::Met;
 
@@ -17,6 +19,14 @@ impl web::Host for Api {
 
     fn is_secure(&self) -> bool {
         self.replica.is_secure()
+    }
+
+    fn agent(&self, node: &str) -> Option<Transport> {
+        let state = self.replica.state();
+        let address = &state.nodes.get(state.index.node_by_name.get(node)?)?.value.address;
+        // Another cluster's agent may have taken the address, and has attempts with the same tokens.
+        let identity = Identity::new(&self.cluster, "").ok()?.trusting(self.replica.tls());
+        Client::new(Vec::new(), identity).transport_to_agent(address).ok()
     }
 
     fn name_of(&self, met: Option<&Met>, headers: &HeaderMap) -> Option<String> {
