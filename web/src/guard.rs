@@ -94,6 +94,10 @@ mod tests {
             self.is_secure
         }
 
+        fn agent(&self, _: &str) -> Option<proto::client::Transport> {
+            None
+        }
+
         fn name_of(&self, _: Option<&Met>, _: &HeaderMap) -> Option<String> {
             None
         }

@@ -34,7 +34,7 @@ pub(super) struct Shared {
     pages: Mutex<BTreeMap<String, Arc<OnceCell<Arc<Page>>>>>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,11 +1,13 @@
 //! The pages on the user's own machine, for `ares open`. They are made here, of calls to the cluster with the user's login.
 //! So the browser meets neither the cluster's CA nor the user's token.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use futures::stream;
 use maud::html;
@@ -25,6 +27,7 @@ use trust::{Accepted, Met, accounts};
 
 use super::entry::{FLAGS, cookie, is_meant};
 use super::frame::{Page, Tab, View};
+use super::kept::locked;
 use super::query::{Query, address};
 use super::{Route, refusal};
 use crate::door::{Host, House};
@@ -32,6 +35,8 @@ use crate::{guard, routes};
 
 /// Where the link leads.
 const ENTRANCE: &str = "/enter";
+/// Age up to which the addresses of agents are reused.
+const ADDRESSES: Duration = Duration::from_secs(10);
 
 /// The pages of a cluster for one browser, on a port of the loopback.
 pub struct Window {
@@ -49,6 +54,14 @@ pub struct Window {
     client: Client,
     /// To the replica that last answered.
     transport: Mutex<Option<Transport>>,
+    agents: Mutex<Agents>,
+}
+
+/// The addresses of agents, by their machines.
+#[derive(Default)]
+struct Agents {
+    addresses: BTreeMap<String, String>,
+    asked: Option<Instant>,
 }
 
 impl Window {
@@ -65,6 +78,7 @@ impl Window {
             first: job.map_or("/".to_owned(), super::query::of_job),
             client,
             transport: Mutex::default(),
+            agents: Mutex::default(),
         })
     }
 
@@ -107,6 +121,9 @@ impl Window {
         // The user's login alone counts.
         for shown in [COOKIE.as_str(), AUTHORIZATION.as_str(), proto::client::USER] {
             parts.headers.remove(shown);
+        }
+        if parts.uri.path().split('/').nth(4).is_some_and(|of_job| ["logs", "files"].contains(&of_job)) {
+            self.find_agents().await;
         }
         let inside = service_fn(move |request| {
             let window = self.clone();
@@ -152,14 +169,22 @@ impl Window {
         answer
     }
 
-    fn known(&self) -> MutexGuard<'_, Option<Transport>> {
-        self.transport.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Output comes from the agents themselves, as for `ares logs`.
+    async fn find_agents(&self) {
+        if locked(&self.agents).asked.is_some_and(|asked| asked.elapsed() < ADDRESSES) {
+            return;
+        }
+        let request = v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), ..Default::default() };
+        // The route's own calls tell of a cluster that does not answer.
+        let Ok(reply) = self.client.list_nodes(request).await else { return };
+        let addresses = reply.nodes.into_iter().map(|node| (node.name, node.address)).collect();
+        *locked(&self.agents) = Agents { addresses, asked: Some(Instant::now()) };
     }
 
     /// Makes a call at one replica, for as long as that one answers.
     async fn pass_on(&self, request: Request<Body>) -> Result<Response<Body>, Status> {
         // Taken, so that a call which is given up leaves none behind. Meanwhile other calls find their own.
-        let known = self.known().take();
+        let known = locked(&self.transport).take();
         let transport = match known {
             Some(transport) => transport,
             None => self.find().await?,
@@ -167,7 +192,7 @@ impl Window {
         let answer = transport.clone().oneshot(request).await.map_err(|error| Status::from_error(Box::new(error)))?;
         let code = Status::from_header_map(answer.headers()).map(|status| status.code());
         if !matches!(code, Some(Code::Unavailable | Code::Unauthenticated)) {
-            *self.known() = Some(transport);
+            *locked(&self.transport) = Some(transport);
         }
         Ok(answer.map(Body::new))
     }
@@ -196,6 +221,10 @@ impl Host for Window {
 
     fn is_secure(&self) -> bool {
         self.client.is_encrypted()
+    }
+
+    fn agent(&self, node: &str) -> Option<Transport> {
+        self.client.transport_to_agent(locked(&self.agents).addresses.get(node)?).ok()
     }
 
     fn name_of(&self, _: Option<&Met>, _: &HeaderMap) -> Option<String> {

@@ -9,6 +9,7 @@ use super::frame::{self, Tab, View, table};
 use super::query::{self, Query};
 use super::{Visit, glance, job, words};
 use crate::calls::Calls;
+use crate::jobs::OUTCOMES;
 use crate::look::grouped;
 use crate::problem::Problem;
 
@@ -16,19 +17,8 @@ use crate::problem::Problem;
 const JOBS: u32 = 100;
 /// Pages that are asked for while they are empty, as those of a filter may be.
 const EMPTY_PAGES: usize = 20;
-const STATES: [&str; 11] = [
-    "PENDING",
-    "STARTING",
-    "RUNNING",
-    "RETRYING",
-    "PREEMPTED",
-    "LOST",
-    "SUCCEEDED",
-    "FAILED",
-    "CANCELLED",
-    "TIMED_OUT",
-    "SKIPPED",
-];
+/// Of jobs that have not ended.
+const STATES: [&str; 6] = ["PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST"];
 /// The fields of the form, which are the options of `ares queue`.
 const FIELDS: [(&str, &str); 4] = [("user", "User"), ("tenant", "Tenant"), ("name", "Name"), ("node", "Machine")];
 
@@ -75,7 +65,7 @@ pub(super) async fn chosen(visit: &Visit<'_>) -> Result<View, Problem> {
         ..Default::default()
     };
     let with_ended = !query.get("all").is_empty();
-    let ended = with_ended || STATES[6..].contains(&query.get("state"));
+    let ended = with_ended || OUTCOMES.contains(&query.get("state"));
     let mut reply = v1::ListJobsReply { next_page: query.get("page").to_owned(), ..Default::default() };
     for _ in 0..EMPTY_PAGES {
         let (read, page, filter) = (v1::ReadMode::Stale.into(), reply.next_page, Some(filter.clone()));
@@ -125,7 +115,7 @@ fn head(query: &Query) -> Markup {
                 "State"
                 select name="state" {
                     option value="" { "any" }
-                    @for state in STATES {
+                    @for state in STATES.into_iter().chain(OUTCOMES) {
                         option value=(state) selected[query.get("state") == state] { (state.to_lowercase().replace('_', " ")) }
                     }
                 }
