@@ -29,7 +29,7 @@ type Known = (u32, u64);
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let counts: Vec<u32> = std::env::args().skip(1).map(|count| count.parse()).collect::<Result<_, _>>()?;
-    let [machines @ 16.., waiting] = counts[..] else {
+    let [machines @ (16..), waiting] = counts[..] else {
         return Err("fleet MACHINES WAITING; at least 16 machines".into());
     };
     let servers = std::env::var("ARES_SERVER")?.split(',').map(str::to_owned).collect();
