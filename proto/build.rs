@@ -5,7 +5,7 @@ use std::error::Error;
 use std::fmt::Write;
 use std::path::Path;
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "common",
     "jobs",
     "keyspace",
@@ -18,6 +18,7 @@ const FILES: [&str; 15] = [
     "peer",
     "tenants",
     "reservations",
+    "reports",
     "audit",
     "invitations",
     "people",

@@ -391,6 +391,9 @@ calls! {
     leader_call create_reservation(v1::reservations_client::ReservationsClient<Transport>, v1::CreateReservationRequest) -> v1::CreateReservationReply;
     leader_call delete_reservation(v1::reservations_client::ReservationsClient<Transport>, v1::DeleteReservationRequest) -> v1::DeleteReservationReply;
     read_call list_reservations(v1::reservations_client::ReservationsClient<Transport>, v1::ListReservationsRequest) -> v1::ListReservationsReply;
+    read_call get_usage(v1::reports_client::ReportsClient<Transport>, v1::GetUsageRequest) -> v1::UsageReport;
+    leader_call get_idle(v1::reports_client::ReportsClient<Transport>, v1::GetIdleRequest) -> v1::IdleReport;
+    read_call get_service(v1::reports_client::ReportsClient<Transport>, v1::GetServiceRequest) -> v1::ServiceReport;
     leader_call mark_state(v1::audit_client::AuditClient<Transport>, v1::MarkStateRequest) -> v1::MarkStateReply;
     read_call save_snapshot(v1::audit_client::AuditClient<Transport>, v1::SaveSnapshotRequest) -> tonic::Streaming<v1::SnapshotPart>;
     read_call list_records(v1::audit_client::AuditClient<Transport>, v1::ListRecordsRequest) -> v1::ListRecordsReply;

@@ -2,6 +2,7 @@
 //! error reasons, and the typed client; and the part of etcd's protocol that replicas speak. It knows no domain type.
 
 pub mod client;
+pub mod days;
 pub mod devices;
 pub mod error;
 pub mod filter;
@@ -19,6 +20,7 @@ pub mod retry;
 pub mod rpc;
 mod secret;
 mod sought;
+pub mod trace;
 pub mod wire;
 
 /// Messages and services, as generated.

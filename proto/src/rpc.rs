@@ -70,6 +70,9 @@ impl Rpc {
             | Rpc::TenantsListLicenses
             | Rpc::TenantsListPartitions
             | Rpc::ReservationsListReservations
+            | Rpc::ReportsGetUsage
+            | Rpc::ReportsGetIdle
+            | Rpc::ReportsGetService
             | Rpc::PeopleListPeople
             | Rpc::PeopleListTokens
             | Rpc::LocksValidate
@@ -175,7 +178,7 @@ impl Rpc {
     pub fn is_read(self) -> bool {
         match self {
             // Only the leader hears the machines.
-            Rpc::ClusterListNodes | Rpc::ClusterListUnheard => false,
+            Rpc::ClusterListNodes | Rpc::ClusterListUnheard | Rpc::ReportsGetIdle => false,
             // And the keep-alives of leases.
             Rpc::EtcdLeaseLeaseTimeToLive => false,
             Rpc::ClusterStatus

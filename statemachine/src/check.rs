@@ -20,7 +20,7 @@ pub struct Violation {
     pub detail: String,
 }
 
-fn must(holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) -> Result<(), Violation> {
+pub(crate) fn must(holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) -> Result<(), Violation> {
     if holds { Ok(()) } else { Err(Violation { invariant, detail: detail() }) }
 }
 
@@ -56,6 +56,7 @@ impl State {
         self.check_access()?;
         self.check_machine_keys()?;
         self.check_audit()?;
+        self.check_accounts()?;
         must(self.index == self.indexes_of_tables(), "queue_iff_pending", || {
             "an index differs from the one that the tables give".into()
         })

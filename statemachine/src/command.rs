@@ -189,6 +189,10 @@ pub enum Command {
         /// `None` = the partition is removed.
         partition: Option<Partition>,
     },
+    /// The collector has the traces of the jobs that ended up to this revision.
+    Traced {
+        rev: Revision,
+    },
 }
 
 impl Command {
@@ -200,7 +204,7 @@ impl Command {
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
-            Command::SetPartition { .. } => 2,
+            Command::SetPartition { .. } | Command::Traced { .. } => 2,
             Command::Report(report) if report.items.iter().any(|item| item.what.is_of_level_2()) => 2,
             _ => 1,
         }
@@ -267,6 +271,9 @@ pub struct SetPolicy {
     pub max_priority: Option<Option<i32>>,
     #[serde(with = "Grown::<23>")]
     pub lease_ms: Option<u64>,
+    /// Empty = none.
+    #[serde(with = "Grown::<80>")]
+    pub trace_collector: Option<String>,
 }
 
 /// Changes a submitted job's spec; absent fields keep their values.
@@ -338,6 +345,11 @@ pub struct SetTenant {
     /// The same; empty = all users.
     #[serde(with = "Grown::<38>")]
     pub members: Option<Vec<String>>,
+    /// One of `WAIT_BOUNDS_MS`; 0 = nothing is promised.
+    #[serde(with = "Grown::<76>")]
+    pub start_within_ms: Option<u64>,
+    #[serde(with = "Grown::<77>")]
+    pub start_share_ppm: Option<u32>,
 }
 
 /// Creates or replaces a named priority.

@@ -64,6 +64,9 @@ impl State {
         if enters && after.as_ref().is_some_and(|shown| shown.standing.queue.is_some() && shown.array) {
             self.note_queued(id, ctx.rev);
         }
+        if waits(&after) && before.as_ref().is_some_and(|shown| shown.standing.waiting.is_some()) {
+            self.note_eligible(id);
+        }
         if waits(&before) && waits(&after) && self.has_many_claims(id) {
             self.reseat_claims(id);
         } else if waits(&before) && (!waits(&after) || begun(&before) != begun(&after)) {

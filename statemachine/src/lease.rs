@@ -215,15 +215,19 @@ impl State {
             text: String::new(),
             in_vain: false,
         });
-        if let Some(job) = self.jobs.get(&lease.task.job) {
-            self.index.count_lease(token, &job.value, false);
-            self.discharge(job.value.tenant, lease);
-        }
         let stopped = self.jobs.get(&lease.task.job).is_some_and(|job| self.is_stopped(&job.value));
         let verdict = if stopped { verdict } else { soften(lease, verdict) };
+        if let Some(job) = self.jobs.get(&lease.task.job) {
+            let tenant = job.value.tenant;
+            self.index.count_lease(token, &job.value, false);
+            self.count_attempt(tenant, lease, verdict.kind);
+            self.discharge(tenant, lease);
+        }
         let Some(facts) = self.close_facts(ctx, lease, &verdict) else { return };
         let Some(phase) = self.tasks.get(&lease.task).map(|task| &task.value.phase) else { return };
         let Some(next) = transition::next(phase, By::Close { verdict: verdict.kind, facts }) else { return };
+        let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
+        self.book_attempt(lease, verdict.kind, outcome);
         let cause = self.write_attempt(token, lease, &verdict, &next);
         if next.hold {
             self.jobs.update(&lease.task.job, |job| job.value.holds.launch = true);
@@ -231,7 +235,7 @@ impl State {
         if next.burns == Some(Burn::Refused) && self.is_of_account(&verdict.text) {
             self.keep_to_account(lease.task.job);
         }
-        if let Phase::Ended { outcome } = next.phase {
+        if let Some(outcome) = outcome {
             self.learn_run(lease, &verdict);
             let exit = lease_exit(lease, &verdict);
             let since_ms = self.since_end_ms(lease);
@@ -345,6 +349,9 @@ impl State {
     pub(crate) fn end_task(&mut self, ctx: &mut Ctx<'_>, task: TaskKey, result: TaskResult) {
         let end = JobEnd { outcome: result.outcome, clock_ms: self.meta.clock_ms, wall_ms: result.wall_ms };
         debug_assert_eq!(result.rev, ctx.rev);
+        if result.outcome != TaskOutcome::Skipped {
+            self.book_wait(task.job, false);
+        }
         self.tasks.update(&task, |task| task.value.result = Some(result));
         let outcome = end.outcome;
         let job = self.jobs.update(&task.job, |job| {
@@ -353,8 +360,9 @@ impl State {
         });
         let Some((tenant, element)) = job else { return };
         self.tenants.update(&tenant, |tenant| tenant.live_jobs = tenant.live_jobs.saturating_sub(1));
-        if let Some(element) = element {
-            self.count_ended(ctx, element.array, outcome);
+        match element {
+            Some(element) => self.count_ended(ctx, element.array, outcome),
+            None => self.count_outcome(tenant, outcome),
         }
     }
 }

@@ -25,6 +25,7 @@ pub mod invitation;
 pub mod keyspace;
 mod lacks;
 mod lease;
+pub mod ledger;
 pub mod license;
 pub mod machine_keys;
 pub mod people;

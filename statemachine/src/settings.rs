@@ -40,6 +40,9 @@ pub struct Planning {
     /// Default lease of jobs; 0 = [`LEASE_MS`].
     #[serde(with = "Grown::<22>")]
     pub lease_ms: u64,
+    /// The URL to which the leader sends the trace of each job that ends; empty = none.
+    #[serde(with = "Grown::<79>")]
+    pub trace_collector: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -83,6 +86,7 @@ impl Default for Planning {
             default_class: String::new(),
             max_priority: None,
             lease_ms: 0,
+            trace_collector: String::new(),
         }
     }
 }

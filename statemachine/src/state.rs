@@ -47,6 +47,11 @@ pub struct State {
     pub removed_machines: Table<MachineKey, RemovedMachine>,
     /// The audit log in pages, by the number of their first record; empty below level 2.
     pub audit: Table<u64, AuditPage>,
+    /// What attempts used, and how long jobs waited, by day; empty below level 2.
+    pub spent: Table<Account, Spent>,
+    pub waits: Table<Account, Waits>,
+    /// The same as counters, by the name of a top tenant.
+    pub totals: Table<String, Totals>,
     /// Last token granted for each GPU, for `/fencing/gpu/`.
     pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
     pub index: Index,

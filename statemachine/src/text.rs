@@ -17,9 +17,10 @@ pub fn span(ms: u64) -> String {
     }
 }
 
-/// RFC 3339 in UTC. These texts sort as the times do.
-pub fn utc(unix_ms: i64) -> String {
-    const DAY_MS: i64 = 86_400_000;
+const DAY_MS: i64 = 86_400_000;
+
+/// Year, month and day in UTC.
+pub(crate) fn date(unix_ms: i64) -> (i64, i64, i64) {
     /// From the first of March of the year 0 to 1970. Years that begin in March have their leap day at the end.
     const TO_1970: i64 = 719_468;
     /// Days of 400 years, after which the calendar repeats itself.
@@ -31,7 +32,12 @@ pub fn utc(unix_ms: i64) -> String {
     let months = (5 * day + 2) / 153;
     let day = day - (153 * months + 2) / 5 + 1;
     let month = if months < 10 { months + 3 } else { months - 9 };
-    let year = 400 * cycle + year + i64::from(month < 3);
+    (400 * cycle + year + i64::from(month < 3), month, day)
+}
+
+/// RFC 3339 in UTC. These texts sort as the times do.
+pub fn utc(unix_ms: i64) -> String {
+    let (year, month, day) = date(unix_ms);
     let ms = unix_ms.rem_euclid(DAY_MS);
     let (hour, minute, second) = (ms / 3_600_000, ms / 60_000 % 60, ms / 1_000 % 60);
     format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{:03}Z", ms % 1_000)

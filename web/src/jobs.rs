@@ -179,17 +179,24 @@ async fn request_of(asked: &Asked) -> Result<v1::SubmitJobRequest, Problem> {
     let submission: Submission =
         serde_json::from_value(asked.body.clone()).map_err(|error| Problem::of_field("body", error.to_string()))?;
     let newer = submission.newer();
-    if !newer.is_empty() {
+    let header = |name: &str| asked.headers.get(name).and_then(|value| value.to_str().ok());
+    let mut traced = proto::trace::variables(header("traceparent"), header("tracestate"));
+    if !newer.is_empty() || !traced.is_empty() {
         // A leader of an earlier release would silently drop them.
         let call = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
         let level = asked.calls.read(call).await?.level.max(1);
         if level < 2 {
+            // There a repetition from another span would be another request.
+            traced.clear();
+        }
+        if level < 2 && !newer.is_empty() {
             let what = format!("{} needs feature level 2, the cluster uses {level}", newer.join(", "));
             return Err(Problem::new(StatusCode::CONFLICT, reason::LEVEL_TOO_OLD, what));
         }
     }
-    let job = Some(submission.into_spec()?);
-    Ok(v1::SubmitJobRequest { request_id: asked.request_id()?, job, user: asked.user.clone() })
+    let mut job = submission.into_spec()?;
+    proto::trace::pass_on(traced, &mut job);
+    Ok(v1::SubmitJobRequest { request_id: asked.request_id()?, job: Some(job), user: asked.user.clone() })
 }
 
 /// What can be done to a job that is there.

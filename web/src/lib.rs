@@ -14,6 +14,7 @@ mod guard;
 mod jobs;
 mod lists;
 mod problem;
+mod reports;
 mod routes;
 mod schema;
 mod submission;

@@ -19,7 +19,7 @@ use crate::problem::Problem;
 /// Machines of a page, unless the request names another number: the largest take some kilobytes each.
 const PAGE: u32 = 500;
 /// The content type of Prometheus' text format.
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// A leader that heard no majority for so long may have been replaced.
 const SILENT: Duration = Duration::from_secs(5);
 
@@ -121,7 +121,7 @@ pub(crate) async fn ready(asked: &Asked) -> Result<Response<Body>, Problem> {
 pub(crate) async fn metrics(asked: &Asked) -> Result<Response<Body>, Problem> {
     let call = |calls: Calls| async move {
         let mut metrics = MetricsClient::new(calls).max_decoding_message_size(proto::client::MAX_MESSAGE);
-        metrics.scrape(v1::ScrapeRequest {}).await
+        metrics.scrape(v1::ScrapeRequest::default()).await
     };
     Ok(answer::text(StatusCode::OK, METRICS, asked.calls.read(call).await?.text))
 }

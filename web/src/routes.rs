@@ -10,7 +10,7 @@ use crate::calls::{Calls, Inside};
 use crate::document::{DOCUMENT, operation};
 use crate::door::House;
 use crate::problem::Problem;
-use crate::{answer, events, guard, jobs, lists};
+use crate::{answer, events, guard, jobs, lists, reports};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
@@ -26,6 +26,10 @@ enum Route {
     ListKeys,
     WatchKeys,
     ShowCluster,
+    ReportUsage,
+    ReportIdle,
+    ReportService,
+    ScrapeGpus,
     Scrape,
     IsLive,
     IsReady,
@@ -33,7 +37,7 @@ enum Route {
 }
 
 /// All routes, by the methods and paths of the document.
-const ROUTES: [(Route, &str, &str); 19] = [
+const ROUTES: [(Route, &str, &str); 23] = [
     (Route::ListJobs, "get", "/v1/jobs"),
     (Route::SubmitJob, "post", "/v1/jobs"),
     (Route::PreviewJob, "post", "/v1/preview"),
@@ -49,6 +53,10 @@ const ROUTES: [(Route, &str, &str); 19] = [
     (Route::ListKeys, "get", "/v1/keys"),
     (Route::WatchKeys, "get", "/v1/events"),
     (Route::ShowCluster, "get", "/v1/cluster"),
+    (Route::ReportUsage, "get", "/v1/report/usage"),
+    (Route::ReportIdle, "get", "/v1/report/idle"),
+    (Route::ReportService, "get", "/v1/report/service"),
+    (Route::ScrapeGpus, "get", "/metrics/gpus"),
     (Route::Scrape, "get", "/metrics"),
     (Route::IsLive, "get", "/livez"),
     (Route::IsReady, "get", "/readyz"),
@@ -95,6 +103,10 @@ async fn answered(inside: Inside, house: House, request: Request<Body>) -> Resul
         Route::ListKeys => lists::keys(&asked).await,
         Route::WatchKeys => events::watch(&asked, &house).await,
         Route::ShowCluster => lists::cluster(&asked, &house).await,
+        Route::ReportUsage => reports::usage(&asked).await,
+        Route::ReportIdle => reports::idle(&asked).await,
+        Route::ReportService => reports::service(&asked).await,
+        Route::ScrapeGpus => reports::gpus(&asked).await,
         Route::Scrape => lists::metrics(&asked).await,
         Route::IsLive => Ok(answer::text(StatusCode::OK, answer::TEXT, "ok\n".to_owned())),
         Route::IsReady => lists::ready(&asked).await,

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use proto::v1;
 use tokio::sync::Notify;
 
 use super::health::{DRIVER_ASKS, DRIVER_HANGS, NO_FABRIC, NVLINK_DOWN, REMAP_PENDING, SLOWED};
@@ -43,6 +44,10 @@ struct Known {
     calm: u32,
     is_slow: bool,
     told: u32,
+    /// The last look has read it.
+    is_read: bool,
+    /// The first and the last of the latest looks that all found it idle.
+    idle: Option<(Instant, Instant)>,
 }
 
 impl Conditions {
@@ -65,9 +70,14 @@ impl Conditions {
             // Other errors are logged where the GPUs are counted.
             _ => None,
         };
+        gpus.values_mut().for_each(|known| known.is_read = false);
+        let now = Instant::now();
         for Reading { gpu_uuid, slot, vitals } in read.unwrap_or_default() {
             loads.push((gpu_uuid.clone(), vitals.load));
-            let found = gpus.entry(gpu_uuid.clone()).or_default().see(vitals);
+            let known = gpus.entry(gpu_uuid.clone()).or_default();
+            known.is_read = true;
+            known.idle = (vitals.load.busy_pct == Some(0)).then(|| (known.idle.map_or(now, |(first, _)| first), now));
+            let found = known.see(vitals);
             faults.extend(found.into_iter().map(|judgement| HealthEvent {
                 gpu_uuid: gpu_uuid.clone(),
                 slot,
@@ -92,6 +102,23 @@ impl Conditions {
     /// Takes how much each GPU was used at each look since the last call.
     pub fn loads(&self) -> Vec<(String, Load)> {
         std::mem::take(&mut self.lock().loads)
+    }
+
+    /// What the last look has found on these GPUs, for the leader.
+    pub fn last_loads(&self, gpus: &[v1::GpuFacts]) -> Vec<v1::GpuLoad> {
+        let state = self.lock();
+        let told = |(slot, gpu): (u32, &v1::GpuFacts)| {
+            let Known { vitals, idle, .. } = state.gpus.get(&gpu.uuid).filter(|known| known.is_read)?;
+            Some(v1::GpuLoad {
+                slot,
+                busy_pct: vitals.load.busy_pct,
+                idle_ms: idle.map(|(first, last)| last.duration_since(first).as_millis() as u64),
+                used_mib: vitals.load.used_mib,
+                power_mw: vitals.power_mw,
+                celsius: vitals.celsius,
+            })
+        };
+        (0..).zip(gpus).filter_map(told).collect()
     }
 
     /// Why this GPU gets no new job for now.
@@ -216,5 +243,21 @@ mod tests {
         assert_eq!(looks(true, SLOW), SLOWED);
         assert_eq!(looks(false, CALM - 1), SLOWED, "without a job it is cool");
         assert_eq!(looks(false, 1), "");
+    }
+
+    #[test]
+    fn a_gpu_is_idle_from_the_first_of_the_last_looks_that_found_it_so() {
+        let conditions = Conditions::default();
+        let gpus = ["GPU-other", "GPU-a"].map(|uuid| v1::GpuFacts { uuid: uuid.into(), ..Default::default() });
+        let told = |busy_pct| {
+            see(&conditions, Vitals { load: Load { busy_pct, used_mib: 0 }, ..Vitals::default() });
+            conditions.last_loads(&gpus).iter().map(|load| (load.slot, load.idle_ms)).collect::<Vec<_>>()
+        };
+        assert_eq!(told(Some(0)), [(1, Some(0))]);
+        std::thread::sleep(Duration::from_millis(2));
+        assert!(told(Some(0))[0].1 >= Some(2));
+        assert_eq!([told(Some(1)), told(Some(0)), told(None)], [[(1, None)], [(1, Some(0))], [(1, None)]]);
+        conditions.see(Ok(Vec::new()));
+        assert_eq!(conditions.last_loads(&gpus), [], "an old reading is not told");
     }
 }

@@ -345,6 +345,7 @@ impl Agent {
             remark: self.remark(),
             ca: self.renewal.ca(),
             uses_ca: self.renewal.is_certified(),
+            loads: self.conditions.last_loads(&self.facts.gpus),
         }
     }
 

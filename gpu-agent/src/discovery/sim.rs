@@ -76,8 +76,8 @@ pub enum Verb {
     Fabric { gpu: u32 },
     /// Memory is in use on it, and a process if one is named.
     Dirty { gpu: u32, mib: u64, pid: Option<u32> },
-    /// It is busy for this part of the time, with so much of its memory in use by its job.
-    Load { gpu: u32, busy: u32, mib: u64 },
+    /// It is busy for this part of the time, with so much of its memory in use by its job, and draws so much power.
+    Load { gpu: u32, busy: u32, mib: u64, watts: Option<u32>, celsius: Option<u32> },
     /// It fails when it is tested.
     Weak { gpu: u32 },
     /// All of these are over, as after a reset of the GPU or of what is on it.
@@ -256,7 +256,11 @@ impl Sick {
                 self.occupancy =
                     Occupancy { used_mib: Some(*mib), pids: pid.iter().copied().collect(), ..Occupancy::default() };
             }
-            Verb::Load { busy, mib, .. } => self.vitals.load = Load { busy_pct: Some(*busy), used_mib: *mib },
+            Verb::Load { busy, mib, watts, celsius, .. } => {
+                self.vitals.load = Load { busy_pct: Some(*busy), used_mib: *mib };
+                (self.vitals.power_mw, self.vitals.celsius) =
+                    (watts.map(|watts| watts.saturating_mul(1_000)), *celsius);
+            }
             Verb::Weak { .. } => self.is_weak = true,
             Verb::Xid { .. } | Verb::Lost { .. } | Verb::Reset { .. } | Verb::Hang { .. } => {}
         }

@@ -1,7 +1,7 @@
 //! What the driver tells of a GPU's condition and of what is on it. [`super::xid`] judges the errors that it reports by itself.
 
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
-use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError};
+use nvml_wrapper::enum_wrappers::device::{EccCounter, MemoryError, TemperatureSensor};
 use nvml_wrapper::enums::device::SampleValue;
 use nvml_wrapper::error::{nvml_sym, nvml_try};
 use nvml_wrapper::structs::device::FieldId;
@@ -39,6 +39,9 @@ pub struct Vitals {
     /// What the driver itself asks for.
     pub asks: Option<Step>,
     pub load: Load,
+    /// Of the whole GPU; `None` = not told.
+    pub power_mw: Option<u32>,
+    pub celsius: Option<u32>,
 }
 
 /// The condition of the GPU or slice in this slot.
@@ -74,6 +77,8 @@ pub(super) fn read(nvml: &Nvml, device: &Device<'_>, nvlinks: u32, load: Load) -
         off_fabric: false,
         asks: recovery(device).and_then(step_of),
         load,
+        power_mw: device.power_usage().ok(),
+        celsius: device.temperature(TemperatureSensor::Gpu).ok(),
     }
 }
 

@@ -212,6 +212,8 @@ fn a_tenant_is_printed_as_before() {
         default_priority_class: "normal".into(),
         owners: vec!["carol".into()],
         members: vec!["alice".into()],
+        start_within_ms: 900_000,
+        start_share_ppm: 950_000,
     };
     check("tenant", &super::tenant(&tenant));
 }

@@ -10,6 +10,7 @@ mod golden;
 mod job;
 mod keys;
 mod machine;
+mod report;
 mod tenant;
 mod why;
 
@@ -18,6 +19,10 @@ pub use cluster::{member, replica_level, status, verified};
 pub use job::{Ran, gpu_ms, gpus, job, job_that_ran, part, run_ms};
 pub use keys::{key_event, key_value, validated};
 pub use machine::{link_word, links, node};
+pub use report::{
+    idle_job, idle_report, is_promise_kept, service_report, tenant_service, usage_key, usage_name, usage_report,
+    usage_row,
+};
 pub use tenant::{license, partition, policy, priority, reservation, reservation_state, tenant};
 pub use why::{submitted, why};
 

@@ -21,6 +21,8 @@ pub fn tenant(tenant: &v1::Tenant) -> Value {
         "default_priority_class": none_if_empty(&tenant.default_priority_class),
         "owners": tenant.owners,
         "members": tenant.members,
+        "start_within_ms": (tenant.start_within_ms > 0).then_some(tenant.start_within_ms),
+        "start_share_ppm": (tenant.start_share_ppm > 0).then_some(tenant.start_share_ppm),
         "used_gpus": tenant.used_gpus,
         "used_cores": tenant.used_cores,
         "used_mem_mib": tenant.used_mem_mib,
@@ -81,6 +83,7 @@ pub fn policy(policy: &v1::Policy) -> Value {
         "lease": spelled(policy.lease_ms),
         "default_priority_class": none_if_empty(&policy.default_priority_class),
         "max_priority": policy.max_priority,
+        "trace_collector": none_if_empty(&policy.trace_collector),
     })
 }
 

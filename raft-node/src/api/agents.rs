@@ -236,6 +236,7 @@ async fn listen(
             context.offer(Some(&BTreeSet::from([from])));
         }
         context.remarks.note(from, &message.remark);
+        context.loads.note(from, &message.loads);
         context.certificates.note(from, &message);
         context.receive(Beat { node: from, epoch: message.epoch, number: message.heartbeat, link: link.clone() });
     }

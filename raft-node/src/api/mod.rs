@@ -24,6 +24,7 @@ mod permits;
 pub mod refusals;
 mod relay;
 mod renew;
+mod reports;
 pub mod requests;
 mod reservations;
 pub mod roll;

@@ -20,6 +20,7 @@ use proto::v1::keyspace_server::KeyspaceServer;
 use proto::v1::locks_server::LocksServer;
 use proto::v1::metrics_server::MetricsServer;
 use proto::v1::people_server::PeopleServer;
+use proto::v1::reports_server::ReportsServer;
 use proto::v1::reservations_server::ReservationsServer;
 use proto::v1::tenants_server::TenantsServer;
 use tokio::net::TcpListener;
@@ -92,6 +93,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .add_service(AuditServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(TenantsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(ReservationsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(ReportsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(InvitationsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(PeopleServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KvServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))

@@ -13,6 +13,7 @@ use tonic::{Request, Response, Status};
 use super::operate::Author;
 use super::requests::{Fields, request_id};
 use super::{Api, view};
+use crate::leader::traces;
 
 #[tonic::async_trait]
 impl v1::tenants_server::Tenants for Api {
@@ -106,6 +107,7 @@ impl v1::tenants_server::Tenants for Api {
             default_class: request.default_priority_class,
             max_priority: request.max_priority.map(|most| Some(most).filter(|most| *most < i32::MAX)),
             lease_ms: request.lease_ms,
+            trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
         };
         self.operate(&author, id, Command::SetPolicy(set)).await?;
         Ok(Response::new(v1::SetPolicyReply {}))
@@ -127,6 +129,7 @@ impl v1::tenants_server::Tenants for Api {
             turn_wait_ms: planning.turn_wait_ms,
             default_priority_class: planning.default_class,
             max_priority: planning.max_priority,
+            trace_collector: planning.trace_collector,
             lease_ms,
         }))
     }
@@ -202,6 +205,11 @@ fn partition(asked: &v1::Partition) -> Result<Partition, Status> {
     })
 }
 
+fn collector(named: &str) -> Result<String, Status> {
+    let url = if named.is_empty() { Ok(String::new()) } else { traces::url_of(named) };
+    url.map_err(|what| proto::error::invalid_fields(&[("trace_collector".to_owned(), what)]))
+}
+
 fn order_by(name: &str) -> Result<OrderBy, Status> {
     let known = OrderBy::ALL.into_iter().find(|order| order.name() == name);
     known.ok_or_else(|| {
@@ -245,6 +253,8 @@ fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
         default_class: request.default_priority_class,
         owners: request.owners.map(|owners| owners.names),
         members: request.members.map(|members| members.names),
+        start_within_ms: request.start_within_ms,
+        start_share_ppm: request.start_share_ppm,
     })
 }
 
@@ -296,6 +306,8 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share) -> v1::Tenant 
         default_priority_class: policy.default_class.clone(),
         owners: policy.owners.clone(),
         members: policy.members.clone(),
+        start_within_ms: policy.promise.within_ms,
+        start_share_ppm: policy.promise.share_ppm,
         used_gpus: by_type(&tenant.used.gpus),
         used_cores: tenant.used.cores,
         used_mem_mib: tenant.used.mem_mib,

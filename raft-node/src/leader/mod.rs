@@ -9,16 +9,18 @@ pub mod duties;
 mod elsewhere;
 pub mod keeper;
 mod links;
+pub mod loads;
 mod planner;
 mod remarks;
 pub mod replan;
 pub mod rivals;
 pub mod times;
+pub mod traces;
 
 /// The state machine's small test cluster.
 #[cfg(test)]
 #[path = "../../../statemachine/tests/world/mod.rs"]
-mod world;
+pub(crate) mod world;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
@@ -41,6 +43,7 @@ use certificates::Certificates;
 use elsewhere::Nowhere;
 use keeper::Keeper;
 use links::Links;
+use loads::Loads;
 use remarks::Remarks;
 use rivals::Rivals;
 use times::Times;
@@ -59,6 +62,7 @@ pub struct LeaderContext {
     pub links: Links,
     pub rivals: Rivals,
     pub remarks: Remarks,
+    pub loads: Loads,
     pub certificates: Certificates,
     nowhere: Nowhere,
     beats: beats::PendingHeartbeats,
@@ -81,6 +85,7 @@ impl LeaderContext {
             links: Links::default(),
             rivals: Rivals::default(),
             remarks: Remarks::default(),
+            loads: Loads::default(),
             certificates: Certificates::default(),
             nowhere: Nowhere::default(),
             beats: beats::PendingHeartbeats::default(),
@@ -213,6 +218,7 @@ async fn serve(
     loops.spawn(beats::run(context.clone()));
     loops.spawn(duties::run(context.clone()));
     loops.spawn(links::run(context.clone()));
+    loops.spawn(traces::run(context.clone()));
     loops.spawn(planner::run(context.clone(), kept.clone(), board.plans.clone()));
     let _ = changes.changed().await;
     board.put(None);

@@ -40,6 +40,7 @@ mod session;
 mod shut_out;
 mod submit;
 mod tenant;
+mod traced;
 mod txn;
 mod update;
 
@@ -214,6 +215,7 @@ impl State {
             Command::GpuAdmin { node, gpu, out } => gpu_admin::apply(self, ctx, *node, *gpu, out.as_deref()),
             Command::SetLicense { name, count } => license::set(self, name, *count),
             Command::SetPartition { name, partition } => partition::set(self, name, partition.as_ref()),
+            Command::Traced { rev } => traced::apply(self, *rev),
         }
     }
 

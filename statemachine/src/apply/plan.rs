@@ -51,6 +51,7 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, R
     let (ttl_ms, tenant, ranks) = (job.spec.lease_ttl_ms, job.tenant, job.spec.shape.ranks_per_node);
     let token = state.mint().ok_or_else(|| Rejection::new(Code::Limit, "fencing tokens are used up"))?;
 
+    state.book_wait(place.task.job, true);
     let born = state.next_element(place.task);
     state.drop_claim(claimant);
     let task = born.as_ref().map_or(place.task, |(id, _)| TaskKey::only(*id));

@@ -25,6 +25,7 @@ const TURN_RUN_MS: std::ops::RangeInclusive<u64> = 1_000..=MIN_RUN_MS;
 const CLAIM_MS: std::ops::RangeInclusive<u64> = 1_000..=3_600_000;
 /// A job's kill grace is at most a quarter of its lease, and 30 s by default: so the shortest lease is 120 s.
 const LEASE_MS: std::ops::RangeInclusive<u64> = 120_000..=24 * 3_600_000;
+const URL_BYTES: usize = 512;
 
 pub(super) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection> {
     let now = &state.meta.settings.planning;
@@ -41,6 +42,7 @@ pub(super) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
         default_class: set.default_class.clone().unwrap_or_else(|| now.default_class.clone()),
         max_priority: set.max_priority.unwrap_or(now.max_priority),
         lease_ms: set.lease_ms.unwrap_or(now.lease_ms),
+        trace_collector: set.trace_collector.clone().unwrap_or_else(|| now.trace_collector.clone()),
     };
     if let Some(class) =
         set.default_class.as_ref().filter(|class| !class.is_empty() && !state.priorities.contains(class))
@@ -51,6 +53,9 @@ pub(super) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
     if !wrong.is_empty() {
         return Err(Rejection::new(Code::InvalidSpec, wrong.join("; ")));
     }
+    if now.trace_collector.is_empty() && !planning.trace_collector.is_empty() {
+        state.meta.traced_rev = state.meta.rev;
+    }
     state.meta.settings.planning = planning;
     state.meta.policy = state.meta.policy.saturating_add(1);
     DONE
@@ -60,6 +65,12 @@ impl Planning {
     /// What is out of bounds, with the bounds.
     pub(crate) fn wrong(&self) -> Vec<String> {
         let mut wrong = Vec::new();
+        if self.trace_collector.len() > URL_BYTES {
+            wrong.push(format!(
+                "the URL of trace_collector has {} bytes, the limit is {URL_BYTES}",
+                self.trace_collector.len()
+            ));
+        }
         if self.reservations > RESERVATIONS {
             wrong.push(format!("reservations is {}, the limit is {RESERVATIONS}", self.reservations));
         }

@@ -35,9 +35,13 @@ pub(super) enum Admitted {
 
 pub(super) fn admit(state: &State, cmd: &Cmd) -> Admitted {
     let Some(id) = cmd.request else { return Admitted::Fresh(None) };
-    let digest = digest(&cmd.body);
+    let untraced = without_trace(state, &cmd.body);
+    let body = untraced.as_ref().unwrap_or(&cmd.body);
+    let own = digest(body);
     if let Some(known) = state.requests.get(&id) {
-        let is_same = known.body == digest || former_digest(state, &cmd.body) == Some(known.body);
+        // Before level 2 a digest had the trace's variables.
+        let is_former = |body| former_digest(state, body) == Some(known.body);
+        let is_same = known.body == own || known.body == digest(&cmd.body) || is_former(body) || is_former(&cmd.body);
         if is_same || planted(Bug::DedupIgnoresBody) {
             return Admitted::Known(known.reply);
         }
@@ -46,7 +50,7 @@ pub(super) fn admit(state: &State, cmd: &Cmd) -> Admitted {
     }
     match refuse_new(state, id) {
         Some(rejection) => Admitted::Refused(rejection),
-        None => Admitted::Fresh(Some(digest)),
+        None => Admitted::Fresh(Some(own)),
     }
 }
 
@@ -79,6 +83,17 @@ fn refuse_new(state: &State, id: RequestId) -> Option<Rejection> {
         return Some(Rejection::new(Code::RequestsFull, detail));
     }
     None
+}
+
+/// The submission without the variables that name its caller's span, if it has any: a repetition comes from another span.
+fn without_trace(state: &State, body: &Command) -> Option<Command> {
+    const TRACE: [&str; 2] = ["TRACEPARENT", "TRACESTATE"];
+    let Command::SubmitJob(submit) = body else { return None };
+    (state.meta.level >= 2 && submit.body.env.contains_key(TRACE[0])).then(|| {
+        let mut submit = submit.clone();
+        submit.body.env.retain(|name, _| !TRACE.contains(&name.as_str()));
+        Command::SubmitJob(submit)
+    })
 }
 
 /// The digest of the same job as sent before level 2, when servers filled in the default lease: a client may repeat its

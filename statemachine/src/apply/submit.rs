@@ -93,6 +93,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
         ended: None,
         unmet: parents.unmet,
     };
+    state.count_submitted(tenant);
     ctx.tell(Change::JobSubmitted { job: id });
     let bytes = u64::try_from(submit.body.size()).unwrap_or(u64::MAX);
     state.change_job(ctx, id, |state, ctx| {

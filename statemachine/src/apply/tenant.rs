@@ -8,6 +8,7 @@ use crate::account::{DEPTH, Policy, Tenant};
 use crate::command::{Code, Rejection, Reply, SetPriority, SetTenant};
 use crate::ctx::DONE;
 use crate::id::*;
+use crate::ledger::WHOLE_PPM;
 use crate::people::few;
 use crate::record::*;
 use crate::spec::MAX_LIMIT_MS;
@@ -20,6 +21,8 @@ const ALLOWED: usize = 1_024;
 /// Owners and members of one tenant.
 const OWNERS: usize = 64;
 const MEMBERS: usize = 1_024;
+/// The share of a promise that names none.
+const SHARE_PPM: u32 = 950_000;
 
 pub(super) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection> {
     check_name("tenant", &set.name)?;
@@ -47,6 +50,7 @@ pub(super) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     check_numbers(set)?;
     let new = Policy::default();
     let present = known.and_then(|id| state.tenants.get(&id)).map_or(&new, |tenant| &tenant.policy);
+    let promise = promised(present.promise, set)?;
     let owners = listed("owners", &present.owners, set.owners.as_deref(), OWNERS)?;
     let members = listed("members", &present.members, set.members.as_deref(), MEMBERS)?;
     let is_emptied = |names: &Vec<String>| !names.is_empty() && members.as_ref().is_some_and(Vec::is_empty);
@@ -57,7 +61,7 @@ pub(super) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     check_room(state, known)?;
 
     let id = known.unwrap_or_else(|| new_tenant(state, &set.name));
-    let policy = changed(state, id, set, (owners, members));
+    let policy = Policy { promise, ..changed(state, id, set, (owners, members)) };
     state.tenants.update(&id, |tenant| {
         tenant.parent = parent;
         tenant.policy = policy;
@@ -80,6 +84,7 @@ pub(super) fn remove(state: &mut State, name: &str) -> Result<Reply, Rejection> 
     }
     state.tenants.update(&id, |tenant| tenant.removed = true);
     state.index.tenant_by_name.remove(name);
+    state.forget_totals(name);
     state.note_use(NameKey::Tenant(id));
     state.meta.policy = state.meta.policy.saturating_add(1);
     DONE
@@ -277,6 +282,24 @@ fn check_numbers(set: &SetTenant) -> Result<(), Rejection> {
         }
     }
     if wrong.is_empty() { Ok(()) } else { Err(invalid(wrong.join("; "))) }
+}
+
+/// The tenant's promise after the command.
+fn promised(present: Promise, set: &SetTenant) -> Result<Promise, Rejection> {
+    let within_ms = set.start_within_ms.unwrap_or(present.within_ms);
+    if within_ms == 0 {
+        let alone = || invalid("start_share_ppm needs start_within_ms: the time within which that share starts".into());
+        return set.start_share_ppm.map_or(Ok(Promise::default()), |_| Err(alone()));
+    }
+    if !WAIT_BOUNDS_MS.contains(&within_ms) {
+        let bounds = WAIT_BOUNDS_MS.map(|ms| ms.to_string()).join(", ");
+        return Err(invalid(format!("start_within_ms is {within_ms}, must be one of {bounds}")));
+    }
+    let share_ppm = set.start_share_ppm.unwrap_or(if present.within_ms == 0 { SHARE_PPM } else { present.share_ppm });
+    if !(1..=WHOLE_PPM).contains(&share_ppm) {
+        return Err(invalid(format!("start_share_ppm is {share_ppm}, must be 1 to {WHOLE_PPM}")));
+    }
+    Ok(Promise { within_ms, share_ppm })
 }
 
 fn check_room(state: &State, known: Option<TenantId>) -> Result<(), Rejection> {

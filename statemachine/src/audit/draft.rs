@@ -118,6 +118,7 @@ impl Draft {
             | Command::Preempt(_)
             | Command::Checkpoint { .. }
             | Command::Txn(_)
+            | Command::Traced { .. }
             // The replica that removes another one leaves a note.
             | Command::ShutOut(ShutOut::Replica { .. }) => return None,
         };

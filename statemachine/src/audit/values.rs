@@ -101,6 +101,7 @@ fn policy(planning: &Planning) -> Values {
         default_class,
         max_priority,
         lease_ms,
+        trace_collector,
     } = planning;
     vec![
         ("order", order.name().to_owned()),
@@ -115,6 +116,7 @@ fn policy(planning: &Planning) -> Values {
         ("default-priority-class", text(default_class)),
         ("max-priority", or_none(*max_priority)),
         ("lease", span(*lease_ms)),
+        ("trace-collector", text(trace_collector)),
     ]
 }
 
@@ -135,6 +137,7 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         default_class,
         owners,
         members,
+        promise,
     } = &tenant.policy;
     let parent = tenant.parent.and_then(|id| state.tenants.get(&id));
     vec![
@@ -153,6 +156,8 @@ fn tenant(state: &State, tenant: &Tenant) -> Values {
         ("default-priority-class", text(default_class)),
         ("owners", text(&owners.join(","))),
         ("members", text(&members.join(","))),
+        ("start-within", or_none((promise.within_ms > 0).then(|| span(promise.within_ms)))),
+        ("start-share", or_none((promise.share_ppm > 0).then(|| f64::from(promise.share_ppm) / 10_000.0))),
     ]
 }
 

@@ -101,6 +101,13 @@ pub const FIELDS: &[Field] = &[
     Field { number: 72, of: "Bucket", name: "first_end_ms", level: 2 },
     Field { number: 73, of: "Selector", name: "things", level: 2 },
     Field { number: 74, of: "Meta", name: "partitions", level: 2 },
+    Field { number: 75, of: "Policy", name: "promise", level: 2 },
+    Field { number: 76, of: "SetTenant", name: "start_within_ms", level: 2 },
+    Field { number: 77, of: "SetTenant", name: "start_share_ppm", level: 2 },
+    Field { number: 78, of: "Rare", name: "eligible_wall_ms", level: 2 },
+    Field { number: 79, of: "Planning", name: "trace_collector", level: 2 },
+    Field { number: 80, of: "SetPolicy", name: "trace_collector", level: 2 },
+    Field { number: 81, of: "Meta", name: "traced_rev", level: 2 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

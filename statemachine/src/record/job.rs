@@ -36,12 +36,20 @@ pub struct Rare {
     /// Set if the spec was changed after the submission.
     #[serde(with = "Grown::<24>")]
     pub changed: Option<Changed>,
+    /// When its last hold before its first start ended; 0 = it had none.
+    #[serde(with = "Grown::<78>")]
+    pub eligible_wall_ms: i64,
 }
 
 impl Job {
     /// The accepted cancel, if any.
     pub fn stop(&self) -> Option<Stop> {
         self.rare.as_ref()?.stop
+    }
+
+    /// From when on nothing but the queue kept it from its first start.
+    pub fn eligible_wall_ms(&self) -> i64 {
+        self.rare.as_ref().map(|rare| rare.eligible_wall_ms).filter(|ms| *ms != 0).unwrap_or(self.submitted_wall_ms)
     }
 
     /// For an array: its tasks and their progress.

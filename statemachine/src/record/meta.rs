@@ -76,6 +76,9 @@ pub struct Meta {
     /// By name.
     #[serde(with = "Grown::<74>")]
     pub partitions: BTreeMap<String, Partition>,
+    /// The collector has the traces of the jobs that ended up to this revision.
+    #[serde(with = "Grown::<81>")]
+    pub traced_rev: Revision,
 }
 
 impl Meta {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use super::Promise;
 use crate::encoding::grown::Grown;
 use crate::id::*;
 
@@ -57,6 +58,9 @@ pub struct Policy {
     /// People who may submit to this tenant and to those below it, beside its owners, in a secure cluster; empty = all.
     #[serde(with = "Grown::<37>")]
     pub members: Vec<String>,
+    /// How soon the jobs of this tenant and of those below it are to start. It is measured, and changes no order.
+    #[serde(with = "Grown::<75>")]
+    pub promise: Promise,
 }
 
 impl Default for Policy {
@@ -73,6 +77,7 @@ impl Default for Policy {
             default_class: String::new(),
             owners: Vec::new(),
             members: Vec::new(),
+            promise: Promise::default(),
         }
     }
 }

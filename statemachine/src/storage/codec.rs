@@ -21,7 +21,7 @@ use crate::encoding::grown::{self, Tail};
 pub use crate::encoding::{CODEC, CodecError, RECORD_LIMIT};
 use crate::encoding::{LEVEL, put, take, take_within};
 use crate::id::*;
-use crate::record::NameKey;
+use crate::record::{Account, NameKey, Period};
 
 /// The schema that the first release can read.
 pub const SCHEMA: u16 = 1;
@@ -67,6 +67,9 @@ pub enum Tag {
     RemovedMachine = 26,
     Audit = 27,
     UserKey = 28,
+    Spent = 29,
+    Waits = 30,
+    Totals = 31,
 }
 
 // ------------------------------------------------------------------------------------------------------- log entries
@@ -365,6 +368,27 @@ impl StoredKey for String {
 
     fn take(bytes: &[u8]) -> Option<Self> {
         String::from_utf8(bytes.to_vec()).ok()
+    }
+}
+
+/// The names of tenants and GPU types have no zero byte.
+impl StoredKey for Account {
+    fn put(&self, out: &mut Vec<u8>) {
+        let (kind, day) = match self.period {
+            Period::Month(first) => (0, first),
+            Period::Day(day) => (1, day),
+        };
+        out.push(kind);
+        day.put(out);
+        out.extend_from_slice([self.tenant.as_str(), &self.gpu_type, &self.user].join("\0").as_bytes());
+    }
+
+    fn take(bytes: &[u8]) -> Option<Self> {
+        let (kind, rest) = bytes.split_first()?;
+        let (day, names) = rest.split_at_checked(4)?;
+        let period = [Period::Month, Period::Day].get(usize::from(*kind))?(u32::take(day)?);
+        let mut names = std::str::from_utf8(names).ok()?.splitn(3, '\0').map(str::to_owned);
+        Some(Self { period, tenant: names.next()?, gpu_type: names.next()?, user: names.next()? })
     }
 }
 

@@ -21,6 +21,7 @@ use crate::settings::{OrderBy, Planning, Settings};
 use crate::spec::Warning;
 use crate::*;
 
+mod accounts;
 mod commands;
 mod devices;
 mod events;
@@ -262,6 +263,7 @@ fn records_are_encoded_as_they_were() {
     golden.record("history", &HistoryRow { id: JobId(1), job: versioned(job()), body: body(), task, bucket: 2 });
     devices::records(&mut golden);
     updates::records(&mut golden);
+    accounts::records(&mut golden);
     golden.check();
 }
 
@@ -294,6 +296,7 @@ fn stored_values_and_keys_are_encoded_as_they_were() {
     golden.bytes("key.gpu", &GpuUuid([6; 16]).bytes());
     golden.bytes("key.machine", &MachineKey([7; 32]).bytes());
     golden.bytes("key.history", &HistoryKey { bucket: 268, job: JobId(269) }.bytes());
+    accounts::keys(&mut golden);
     let tags = [Tag::Meta, Tag::History, Tag::Event].into_iter().chain(super::rows::TAGS.iter().copied());
     tags.for_each(|tag| golden.bytes(&format!("tag.{tag:?}"), &[tag as u8]));
     golden.check();
@@ -414,6 +417,7 @@ fn log_entries_are_encoded_as_they_were() {
         ("submit_job.attached", commands().into_iter().filter_map(with_attached).collect()),
         ("devices", devices::told()),
         ("updates", updates::told()),
+        ("accounts", accounts::told()),
     ] {
         let entry = Entry { level: 2, clock_ms: 1, wall_ms: 2, salt: 3, cmds };
         let bytes = codec::encode_entry(&entry);

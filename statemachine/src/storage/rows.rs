@@ -170,4 +170,7 @@ tables! {
     RemovedMachine removed_machines;
     Audit audit;
     UserKey user_keys;
+    Spent spent;
+    Waits waits;
+    Totals totals;
 }

@@ -1,7 +1,9 @@
 //! The service for monitoring: figures of this replica and, if it leads, of the cluster. It needs no quorum, since figures
 //! matter most when there is none.
 
+mod accounts;
 mod cluster;
+mod gpus;
 mod page;
 
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 use crate::leader::LeaderContext;
+use crate::runtime::blocking;
 use page::{Kind, Page};
 
 /// The cluster's figures are reused for this time, and for `REST` times as long as they took.
@@ -21,6 +24,8 @@ const FRESH: Duration = Duration::from_secs(1);
 const REST: u32 = 20;
 /// Age up to which the reasons of waiting jobs are reused. Finding them plans a whole cycle.
 const REASONS: Duration = Duration::from_secs(10);
+/// Open leases count up to the last entry, or up to so long ago: the next leader's clock may be behind this one's.
+const HELD_BEHIND_MS: u64 = 10_000;
 
 /// What this process counts, and the last figures of the cluster. Clones share them.
 #[derive(Clone, Default)]
@@ -35,6 +40,8 @@ struct Kept {
 
 struct Made {
     text: String,
+    /// Another leader may have told higher counts since an earlier term.
+    term: u64,
     at: Instant,
     took: Duration,
 }
@@ -47,14 +54,17 @@ impl Figures {
 
 #[tonic::async_trait]
 impl v1::metrics_server::Metrics for Api {
-    async fn scrape(&self, _: Request<v1::ScrapeRequest>) -> Result<Response<v1::ScrapeReply>, Status> {
+    async fn scrape(&self, request: Request<v1::ScrapeRequest>) -> Result<Response<v1::ScrapeReply>, Status> {
+        if request.get_ref().gpus {
+            return self.figures_of_gpus(request.get_ref().page).await.map(Response::new);
+        }
         let mut page = Page::default();
         self.tell_of_replica(&mut page);
         let mut text = page.text();
         if let Some(context) = self.board.context() {
             text.push_str(&self.figures_of_cluster(&context).await?);
         }
-        Ok(Response::new(v1::ScrapeReply { text }))
+        Ok(Response::new(v1::ScrapeReply { text, next_page: 0 }))
     }
 }
 
@@ -110,23 +120,39 @@ impl Api {
 
     async fn figures_of_cluster(&self, context: &LeaderContext) -> Result<String, Status> {
         let mut made = self.figures.0.of_cluster.lock().await;
-        if let Some(made) = made.as_ref().filter(|made| made.at.elapsed() <= FRESH.max(made.took * REST)) {
+        let term = context.leadership.term;
+        let is_fresh = |made: &&Made| made.term == term && made.at.elapsed() <= FRESH.max(made.took * REST);
+        if let Some(made) = made.as_ref().filter(is_fresh) {
             return Ok(made.text.clone());
         }
+        let written_ms = self.replica.look(|state| state.meta.real_ms());
         let state = self.state_now();
+        let held_until_ms = written_ms.max(state.meta.real_ms().saturating_sub(HELD_BEHIND_MS));
         let outlook = self.outlook(&state, REASONS).await?;
         let unheard = context.unheard(&state);
+        let heard = context.loads.heard(&unheard);
         let mut page = Page::default();
         self.tell_of_others(&mut page);
         let began = Instant::now();
         // Off the threads that serve calls: there may be a hundred thousand jobs.
         let told = tokio::task::spawn_blocking(move || {
             cluster::tell(&mut page, &state, &unheard, &outlook);
+            accounts::tell(&mut page, &state, held_until_ms);
+            gpus::tell(&mut page, &state, &heard);
             page.text()
         });
         let text = told.await.map_err(|error| Status::internal(format!("the figures were not made: {error}")))?;
-        *made = Some(Made { text: text.clone(), at: Instant::now(), took: began.elapsed() });
+        *made = Some(Made { text: text.clone(), term, at: Instant::now(), took: began.elapsed() });
         Ok(text)
+    }
+
+    /// Empty but for the leader.
+    async fn figures_of_gpus(&self, page: u64) -> Result<v1::ScrapeReply, Status> {
+        let Some(context) = self.board.context() else { return Ok(v1::ScrapeReply::default()) };
+        let state = self.replica.state();
+        let heard = context.loads.heard(&context.unheard(&state));
+        let told = blocking(move || gpus::each(&state, &heard, page)).await;
+        told.map_err(|error| Status::internal(format!("the figures were not made: {error}")))
     }
 
     /// The other replicas, as the leader sees them.

@@ -28,13 +28,50 @@ impl Page {
         labels: [&str; LABELS],
         values: impl IntoIterator<Item = ([String; LABELS], f64)>,
     ) {
+        self.begin(kind, name, help);
+        values.into_iter().for_each(|(its, value)| self.series(name, labels, its, value));
+    }
+
+    /// The head of a figure, whose series follow.
+    pub(super) fn begin(&mut self, kind: Kind, name: &str, help: &str) {
         self.head(name, help, if matches!(kind, Kind::Gauge) { "gauge" } else { "counter" });
-        for (its, value) in values {
-            let its: Vec<String> =
-                labels.iter().zip(its).map(|(label, its)| format!("{label}={}", quoted(&its))).collect();
-            let its = if its.is_empty() { String::new() } else { format!("{{{}}}", its.join(",")) };
-            self.line(&format!("{name}{its}"), value);
+    }
+
+    pub(super) fn series<const LABELS: usize>(
+        &mut self,
+        name: &str,
+        labels: [&str; LABELS],
+        its: [String; LABELS],
+        value: f64,
+    ) {
+        let its: Vec<String> = labels.iter().zip(its).map(|(label, its)| format!("{label}={}", quoted(&its))).collect();
+        let its = if its.is_empty() { String::new() } else { format!("{{{}}}", its.join(",")) };
+        self.line(&format!("{name}{its}"), value);
+    }
+
+    /// A histogram for each value of the label: with the counts between the bounds and above the last one, and the sum.
+    pub(super) fn histograms<'a>(
+        &mut self,
+        name: &str,
+        help: &str,
+        label: &str,
+        bounds: &[f64],
+        all: impl Iterator<Item = (&'a str, &'a [u64], f64)>,
+    ) {
+        self.head(name, help, "histogram");
+        for (its, counts, sum) in all {
+            let mut below = 0.0;
+            for (bound, count) in bounds.iter().map(f64::to_string).chain(["+Inf".to_owned()]).zip(counts) {
+                below += *count as f64;
+                self.series(&format!("{name}_bucket"), [label, "le"], [its.to_owned(), bound], below);
+            }
+            self.series(&format!("{name}_sum"), [label], [its.to_owned()], sum);
+            self.series(&format!("{name}_count"), [label], [its.to_owned()], below);
         }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.0.len()
     }
 
     pub(super) fn times(&mut self, name: &str, help: &str, times: &Times) {

@@ -55,6 +55,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::GpuAdmin { .. } => "gpu_admin",
         Command::SetLicense { .. } => "set_license",
         Command::SetPartition { .. } => "set_partition",
+        Command::Traced { .. } => "traced",
     }
 }
 
@@ -265,6 +266,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::GpuAdmin { node: NodeId(1), gpu: GpuUuid([7; 16]), out: Some("fans".into()) },
         Command::SetLicense { name: "solver".into(), count: 300 },
         Command::SetPartition { name: "gpu".into(), partition: Some(partition()) },
+        Command::Traced { rev: Revision(70_000) },
     ]
 }
 

@@ -87,7 +87,7 @@ pub(super) fn progress() -> Progress {
 }
 
 pub(super) fn rare(role: ArrayRole) -> Box<Rare> {
-    Rare { stop: Some(Stop { by: UserId(9), rev: Revision(8) }), role: Some(role), changed: None }.into()
+    Rare { stop: Some(Stop { by: UserId(9), rev: Revision(8) }), role: Some(role), ..Rare::default() }.into()
 }
 
 pub(super) fn job() -> Job {

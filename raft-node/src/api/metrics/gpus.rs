@@ -1,0 +1,122 @@
+//! What agents tell of their GPUs: summed by type among the cluster's figures, and GPU by GPU on a page of its own.
+
+use std::collections::BTreeMap;
+
+use proto::v1::{self, GpuLoad};
+use statemachine::record::{Gpu, GpuHealth};
+use statemachine::{GpuTypeId, NodeId, State};
+
+use super::page::{Kind, Page};
+use crate::api::{REPLY_BYTES, words};
+use crate::leader::loads::{Heard, IDLE_MS};
+
+const MIB: f64 = 1_048_576.0;
+
+/// Sums of one type of GPU.
+#[derive(Default)]
+struct Sums {
+    measured: u64,
+    busy_pct: u64,
+    held_idle: u64,
+}
+
+pub(super) fn tell(page: &mut Page, state: &State, heard: &Heard) {
+    let mut sums: BTreeMap<GpuTypeId, Sums> = BTreeMap::new();
+    for (id, node) in state.nodes.iter() {
+        for (slot, gpu) in node.value.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present()) {
+            let sums = sums.entry(gpu.gpu_type).or_default();
+            if let Some(busy_pct) = heard.of(*id, slot).and_then(|load| load.busy_pct) {
+                sums.measured += 1;
+                sums.busy_pct += u64::from(busy_pct.min(100));
+            }
+        }
+    }
+    for (_, lease) in state.leases.iter() {
+        if let Some(of) = lease.value.amounts.gpus.keys().next() {
+            sums.entry(*of).or_default().held_idle += u64::from(heard.idleness(state, &lease.value, IDLE_MS).idle);
+        }
+    }
+    let mut tell = |name: &str, help: &str, value: fn(&Sums) -> f64| {
+        let values = sums.iter().map(|(of, sums)| ([state.gpu_type_name(*of).to_owned()], value(sums)));
+        page.by(Kind::Gauge, name, help, ["type"], values);
+    };
+    tell("ares_gpus_measured", "GPUs whose agents tell how busy they are.", |sums| sums.measured as f64);
+    tell("ares_gpus_busy", "The sum of how busy these are, each from 0 to 1.", |sums| sums.busy_pct as f64 / 100.0);
+    let help = "GPUs that a job holds and that have been busy less than 1 % of the time for 10 minutes.";
+    tell("ares_gpus_held_idle", help, |sums| sums.held_idle as f64);
+}
+
+/// One GPU, as far as it is known.
+struct Seen<'a> {
+    gpu: &'a Gpu,
+    is_held: bool,
+    load: Option<&'a GpuLoad>,
+}
+
+/// Name, help and value of a figure of each GPU.
+type Figure = (&'static str, &'static str, fn(&Seen<'_>) -> Option<f64>);
+
+const FIGURES: [Figure; 7] = [
+    ("ares_gpu_held", "1 while a job holds the GPU.", |seen| Some(u8::from(seen.is_held).into())),
+    ("ares_gpu_healthy", "1 unless the GPU is sick.", |seen| Some(u8::from(seen.gpu.health == GpuHealth::Ok).into())),
+    ("ares_gpu_busy_ratio", "Part of the last moments in which a kernel ran.", |seen| {
+        Some(f64::from(seen.load?.busy_pct?.min(100)) / 100.0)
+    }),
+    ("ares_gpu_memory_bytes", "Memory of the GPU.", |seen| Some(f64::from(seen.gpu.mem_mib) * MIB)),
+    ("ares_gpu_memory_used_bytes", "Memory in use.", |seen| Some(seen.load?.used_mib as f64 * MIB)),
+    ("ares_gpu_power_watts", "Power that the GPU draws; of a slice, the whole GPU.", |seen| {
+        Some(f64::from(seen.load?.power_mw?) / 1_000.0)
+    }),
+    ("ares_gpu_temperature_celsius", "Temperature of the GPU.", |seen| Some(seen.load?.celsius?.into())),
+];
+
+/// A part of the figures of each GPU. `from`: the place of a figure in its upper half, the first machine in the lower one.
+pub(super) fn each(state: &State, heard: &Heard, from: u64) -> v1::ScrapeReply {
+    each_within(state, heard, from, REPLY_BYTES)
+}
+
+fn each_within(state: &State, heard: &Heard, from: u64, bytes: usize) -> v1::ScrapeReply {
+    let (mut page, mut first) = (Page::default(), NodeId(from as u32));
+    for (place, (name, help, value)) in (0u64..).zip(FIGURES).skip_while(|(place, _)| *place < from >> 32) {
+        // No machine has the id 0.
+        if first == NodeId(0) {
+            page.begin(Kind::Gauge, name, help);
+        }
+        for (id, node) in state.nodes.range(std::mem::take(&mut first)..) {
+            if page.bytes() >= bytes {
+                return v1::ScrapeReply { text: page.text(), next_page: place << 32 | u64::from(id.0) };
+            }
+            let free = state.allocs.get(id).map_or(u128::MAX, |alloc| alloc.free_gpus);
+            for (slot, gpu) in node.value.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present()) {
+                let seen = Seen { gpu, is_held: free >> slot & 1 == 0, load: heard.of(*id, slot) };
+                let Some(value) = value(&seen) else { continue };
+                let gpu_type = state.gpu_type_name(gpu.gpu_type).to_owned();
+                let its = [node.value.name.clone(), slot.to_string(), words::gpu_uuid(gpu), gpu_type];
+                page.series(name, ["node", "gpu", "uuid", "type"], its, value);
+            }
+        }
+    }
+    v1::ScrapeReply { text: page.text(), next_page: 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::leader::loads::Loads;
+    use crate::leader::world::{World, machine};
+
+    #[test]
+    fn the_pages_together_are_the_whole_text() {
+        let mut world = World::new();
+        (1..=5).for_each(|seed| _ = world.register(machine(&format!("n{seed}"), seed, 2)));
+        let heard = Loads::default().heard(&Default::default());
+        let whole = each(&world.state, &heard, 0);
+        assert_eq!((whole.text.matches("\nares_gpu_held{").count(), whole.next_page), (10, 0));
+        let pages = std::iter::successors(Some(each_within(&world.state, &heard, 0, 300)), |page| {
+            (page.next_page != 0).then(|| each_within(&world.state, &heard, page.next_page, 300))
+        });
+        let pages: Vec<String> = pages.map(|page| page.text).collect();
+        assert!(pages.len() > 5);
+        assert_eq!(pages.concat(), whole.text);
+    }
+}

@@ -1,0 +1,258 @@
+//! The service for reports: what was used, what is held and idle, and how long jobs waited.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use proto::{error, reason, v1};
+use statemachine::State;
+use statemachine::ledger::{Days, Grouping, SERVICE_DAYS, Service};
+use statemachine::record::{Account, Spent, Sum, Tenant, WAIT_BOUNDS_MS};
+use statemachine::sight::Reader;
+use statemachine::text::{span, utc};
+use tonic::{Request, Response, Status};
+
+use super::Api;
+use super::requests::opened;
+use crate::leader::loads::{Heard, IDLE_MS};
+use crate::people::Person;
+use crate::runtime::blocking;
+
+/// Rows of a report of usage: some megabytes.
+const ROWS: usize = 100_000;
+/// Jobs that a report of idle GPUs lists, and machines of each.
+const IDLE_JOBS: usize = 10_000;
+const IDLE_NODES: usize = 8;
+
+#[tonic::async_trait]
+impl v1::reports_server::Reports for Api {
+    async fn get_usage(&self, request: Request<v1::GetUsageRequest>) -> Result<Response<v1::UsageReport>, Status> {
+        let (person, asked) = opened(request);
+        let state = self.read(asked.read).await?;
+        made(move || usage(&state, person.as_ref().map(Person::reader), asked)).await
+    }
+
+    async fn get_idle(&self, request: Request<v1::GetIdleRequest>) -> Result<Response<v1::IdleReport>, Status> {
+        let (person, asked) = opened(request);
+        let context = self.context()?;
+        let state = self.read(v1::ReadMode::default().into()).await?;
+        let heard = context.loads.heard(&context.unheard(&state));
+        made(move || idle(&state, &heard, person.as_ref().map(Person::reader), &asked)).await
+    }
+
+    async fn get_service(
+        &self,
+        request: Request<v1::GetServiceRequest>,
+    ) -> Result<Response<v1::ServiceReport>, Status> {
+        let asked = request.into_inner();
+        let state = self.read(asked.read).await?;
+        made(move || service(&state, &asked)).await
+    }
+}
+
+/// Off the threads that serve calls: a report reads many rows.
+async fn made<T: Send + 'static>(
+    report: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<Response<T>, Status> {
+    blocking(report)
+        .await
+        .map_err(|error| Status::internal(format!("the report was not made: {error}")))?
+        .map(Response::new)
+}
+
+fn wrong(field: &str, what: String) -> Status {
+    error::invalid_fields(&[(field.to_owned(), what)])
+}
+
+/// The days of a request to the accounts.
+fn days(state: &State, since_ms: i64, until_ms: i64) -> Result<Days, Status> {
+    if state.meta.level < 2 {
+        let what = format!("accounts are kept from feature level 2 on, the cluster uses {}", state.meta.level);
+        return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
+    }
+    let until_ms = if until_ms == 0 { state.meta.wall_ms.saturating_add(1) } else { until_ms };
+    match since_ms {
+        0 => Ok(Days::up_to(until_ms.saturating_sub(1), SERVICE_DAYS)),
+        _ if since_ms < until_ms => Ok(Days::touched(since_ms, until_ms)),
+        _ => Err(wrong("since", format!("{} is not before the report's end, {}", utc(since_ms), utc(until_ms)))),
+    }
+}
+
+fn grouping(words: &[String]) -> Result<Grouping, Status> {
+    let mut by = Grouping::default();
+    for word in words {
+        let is_wanted = match word.as_str() {
+            "day" => &mut by.day,
+            "month" => &mut by.month,
+            "tenant" => &mut by.tenant,
+            "user" => &mut by.user,
+            "gpu-type" => &mut by.gpu_type,
+            _ => return Err(wrong("by", format!("{word:?}; it takes day, month, tenant, user and gpu-type"))),
+        };
+        if std::mem::replace(is_wanted, true) {
+            return Err(wrong("by", format!("{word} is named twice")));
+        }
+    }
+    Ok(by)
+}
+
+/// Refuses a name that no tenant has; an empty one means all.
+fn check_tenant(state: &State, name: &str) -> Result<(), Status> {
+    if name.is_empty() || state.index.tenant_by_name.contains_key(name) {
+        return Ok(());
+    }
+    Err(error::refusal(reason::TENANT_UNKNOWN, format!("tenant {name:?} does not exist")))
+}
+
+/// The accounts that a reader asks for and may see. Empty names mean all.
+struct Chosen<'a> {
+    state: &'a State,
+    reader: Option<Reader<'a>>,
+    tenant: &'a str,
+    user: &'a str,
+}
+
+impl Chosen<'_> {
+    fn has(&self, tenant: &str, user: &str) -> bool {
+        (self.user.is_empty() || self.user == user)
+            && (self.tenant.is_empty() || self.state.is_within_tenant(tenant, self.tenant))
+            && self.state.shows_account(self.reader, tenant, user)
+    }
+}
+
+fn usage(state: &State, reader: Option<Reader<'_>>, asked: v1::GetUsageRequest) -> Result<v1::UsageReport, Status> {
+    let by = if asked.by.is_empty() { vec!["tenant".to_owned()] } else { asked.by };
+    let chosen = Chosen { state, reader, tenant: &asked.tenant, user: &asked.user };
+    let counts = |account: &Account| {
+        (asked.gpu_type.is_empty() || asked.gpu_type.eq_ignore_ascii_case(&account.gpu_type))
+            && chosen.has(&account.tenant, &account.user)
+    };
+    let (days, sums) = state.usage(days(state, asked.since_unix_ms, asked.until_unix_ms)?, grouping(&by)?, counts);
+    if sums.is_empty() {
+        // A tenant that was removed may still have accounts.
+        check_tenant(state, &asked.tenant)?;
+    }
+    if sums.len() > ROWS {
+        let what =
+            format!("it gives {} rows, at most {ROWS} are possible: ask for fewer days, or one tenant", sums.len());
+        return Err(wrong("by", what));
+    }
+    let mut total = Spent::default();
+    sums.values().for_each(|spent| total.add(spent));
+    let mut sums: Vec<_> = sums.into_iter().collect();
+    sums.sort_by(|(left, its), (right, other)| (&left.period, other.held_ms).cmp(&(&right.period, its.held_ms)));
+    let rows = sums.into_iter().map(|(key, spent)| v1::UsageRow {
+        period: key.period,
+        tenant: key.tenant,
+        user: key.user,
+        gpu_type: key.gpu_type,
+        usage: Some(shown(&spent)),
+    });
+    Ok(v1::UsageReport {
+        since_unix_ms: days.since_ms(),
+        until_unix_ms: days.until_ms(),
+        by,
+        rows: rows.collect(),
+        total: Some(shown(&total)),
+        partial: !state.shows_all_accounts(reader),
+    })
+}
+
+fn shown(spent: &Spent) -> v1::Usage {
+    // A job that is skipped has no attempt.
+    let [failed, timed_out, cancelled, _, succeeded] = spent.ended;
+    v1::Usage {
+        held_gpu_ms: spent.held_ms,
+        measured_gpu_ms: spent.measured_ms,
+        busy_gpu_ms: spent.busy_ms,
+        lost_gpu_ms: spent.lost_ms,
+        core_ms: spent.core_ms,
+        succeeded,
+        failed,
+        timed_out,
+        cancelled,
+    }
+}
+
+fn idle(
+    state: &State,
+    heard: &Heard,
+    reader: Option<Reader<'_>>,
+    asked: &v1::GetIdleRequest,
+) -> Result<v1::IdleReport, Status> {
+    check_tenant(state, &asked.tenant)?;
+    let chosen = Chosen { state, reader, tenant: &asked.tenant, user: &asked.user };
+    let for_ms = asked.for_ms.unwrap_or(IDLE_MS);
+    let mut report = v1::IdleReport { for_ms, partial: !state.shows_all_accounts(reader), ..Default::default() };
+    for (_, lease) in state.leases.iter() {
+        let lease = &lease.value;
+        let Some(job) = state.jobs.get(&lease.task.job).map(|job| &job.value) else { continue };
+        let tenant = state.tenants.get(&job.tenant).map_or("", |tenant| &tenant.name);
+        let user = state.user_name(job.user);
+        if !chosen.has(tenant, user) {
+            continue;
+        }
+        let gpus = heard.idleness(state, lease, for_ms);
+        report.held_gpus += u64::from(gpus.held);
+        report.idle_gpus += u64::from(gpus.idle);
+        report.unmeasured_gpus += u64::from(gpus.unmeasured);
+        report.jobs.extend((gpus.idle > 0).then(|| v1::IdleJob {
+            job_id: lease.task.job.0,
+            name: job.spec.name.to_string(),
+            user: user.to_owned(),
+            tenant: tenant.to_owned(),
+            gpu_type: lease.amounts.gpus.keys().next().map_or("", |id| state.gpu_type_name(*id)).to_owned(),
+            gpus: gpus.held,
+            idle_gpus: gpus.idle,
+            idle_ms: gpus.idle_ms,
+            nodes: gpus.nodes.iter().take(IDLE_NODES).map(|node| state.node_name(*node).to_owned()).collect(),
+        }));
+    }
+    report.jobs.sort_by_key(|job| Reverse(job.idle_ms.saturating_mul(job.idle_gpus.into())));
+    report.jobs.truncate(IDLE_JOBS);
+    Ok(report)
+}
+
+fn service(state: &State, asked: &v1::GetServiceRequest) -> Result<v1::ServiceReport, Status> {
+    let days = days(state, asked.since_unix_ms, asked.until_unix_ms)?;
+    check_tenant(state, &asked.tenant)?;
+    if asked.within_ms != 0 && !WAIT_BOUNDS_MS.contains(&asked.within_ms) {
+        let bounds = WAIT_BOUNDS_MS.map(span).join(", ");
+        return Err(wrong("within", format!("{}; it takes one of {bounds}", span(asked.within_ms))));
+    }
+    let is_asked = |tenant: &Tenant| asked.tenant.is_empty() || state.is_within_tenant(&tenant.name, &asked.tenant);
+    let (days, served) = state.service(days, is_asked);
+    let tenants = served.iter().filter_map(|(id, service)| Some((state.tenants.get(id)?, service)));
+    let by_name: BTreeMap<&str, v1::TenantService> =
+        tenants.map(|(tenant, service)| (tenant.name.as_str(), judged(tenant, service, asked.within_ms))).collect();
+    Ok(v1::ServiceReport {
+        since_unix_ms: days.since_ms(),
+        until_unix_ms: days.until_ms(),
+        tenants: by_name.into_values().collect(),
+    })
+}
+
+/// `within_ms`: 0 = as the tenant is promised.
+fn judged(tenant: &Tenant, service: &Service, within_ms: u64) -> v1::TenantService {
+    let promise = tenant.policy.promise;
+    let within_ms = if within_ms == 0 { promise.within_ms } else { within_ms };
+    let waits = v1::TenantService {
+        tenant: tenant.name.clone(),
+        started: service.started(),
+        mean_wait_ms: service.waits.started_ms.checked_div(service.started()).unwrap_or(0),
+        median_within_ms: service.bound_of(50),
+        p95_within_ms: service.bound_of(95),
+        ..Default::default()
+    };
+    if within_ms == 0 {
+        return waits;
+    }
+    v1::TenantService {
+        within_ms,
+        target_ppm: if within_ms == promise.within_ms { promise.share_ppm } else { 0 },
+        in_time: service.in_time(within_ms),
+        late: service.late(within_ms),
+        overdue: service.overdue(within_ms),
+        share_ppm: service.share_ppm(within_ms),
+        ..waits
+    }
+}

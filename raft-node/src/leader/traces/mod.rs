@@ -1,0 +1,200 @@
+//! Sends the trace of each job that ends to the operator's collector, as OTLP in JSON over HTTP.
+//!
+//! A trace is made of the job's records alone, and the state says up to which revision traces were sent. So a new leader
+//! goes on where the last one was; it may send the last batch again, with the same ids.
+
+mod spans;
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use proto::names::Names;
+use serde_json::Value;
+use statemachine::storage::{StateImage, StorageError};
+use statemachine::{Change, Cmd, Command, JobId, Revision, State, TaskKey};
+use tonic::codegen::http::header::CONTENT_TYPE;
+use tonic::codegen::http::{Request, StatusCode, Uri};
+
+use super::LeaderContext;
+use super::duties::ACTOR;
+use crate::runtime::blocking;
+use spans::Ended;
+
+/// Time between two looks for jobs that ended; after failures it doubles, up to the second.
+const EVERY: Duration = Duration::from_secs(1);
+const AT_LEAST_EVERY: Duration = Duration::from_secs(30);
+/// How long the collector has for a batch.
+const ANSWERS: Duration = Duration::from_secs(10);
+/// Jobs in one request.
+const BATCH: usize = 256;
+/// Revisions without a job's end after which the state's mark is moved all the same, before their events are gone.
+const UNMARKED: u64 = 4_096;
+/// Where OTLP has a collector take traces.
+const PATH: &str = "/v1/traces";
+
+/// The URL to which traces go, of a collector as an operator names it; or what is wrong with that.
+pub fn url_of(named: &str) -> Result<String, String> {
+    let wrong = |what: &str| Err(format!("{named:?} {what}; write such as http://collector:4318"));
+    let whole = if named.contains("://") { named.to_owned() } else { format!("http://{named}") };
+    let Ok(uri) = whole.parse::<Uri>() else { return wrong("is no URL") };
+    let Some(place) = uri.authority().filter(|place| !place.host().is_empty()) else { return wrong("names no host") };
+    if place.as_str().contains('@') {
+        return Err("it has a password, and all people can read the policy; a collector of your own can add one".into());
+    }
+    if uri.scheme_str() != Some("http") {
+        return wrong("is no plain HTTP: a collector of your own can pass traces on by TLS or gRPC");
+    }
+    if place.port_u16().is_none() && place.as_str() != place.host() {
+        return wrong("has no port up to 65535");
+    }
+    let path = uri.path_and_query().map(|path| path.as_str()).filter(|path| *path != "/").unwrap_or(PATH);
+    Ok(format!("http://{place}{path}"))
+}
+
+type Http = Client<HttpConnector<Names>, String>;
+
+pub(super) async fn run(context: Arc<LeaderContext>) {
+    let http: Http = Client::builder(TokioExecutor::new()).build(HttpConnector::new_with_resolver(Names));
+    let (mut pause, mut trouble) = (EVERY, None);
+    loop {
+        tokio::time::sleep(pause).await;
+        match send_due(&context, &http).await {
+            Ok(has_more) => {
+                if trouble.take().is_some() {
+                    tracing::info!("the collector takes traces again");
+                }
+                pause = if has_more { Duration::ZERO } else { EVERY };
+            }
+            Err(error) => {
+                if trouble.as_ref() != Some(&error) {
+                    tracing::warn!(%error, "traces wait for their collector");
+                }
+                (pause, trouble) = ((pause * 2).clamp(EVERY, AT_LEAST_EVERY), Some(error));
+            }
+        }
+    }
+}
+
+/// Sends one batch. Returns whether more are due.
+async fn send_due(context: &LeaderContext, http: &Http) -> Result<bool, String> {
+    let url = context.replica.look(|state| state.meta.settings.planning.trace_collector.clone());
+    if url.is_empty() {
+        return Ok(false);
+    }
+    let state = context.replica.state();
+    let (marked, floor) = (state.meta.traced_rev, state.events_floor());
+    let (jobs, rev) = due(&state);
+    if jobs.is_empty() && rev.0.saturating_sub(marked.0) < UNMARKED {
+        return Ok(false);
+    }
+    let has_more = rev < state.meta.rev;
+    let (replica, state) = (context.replica.clone(), Arc::new(state));
+    for some in jobs.chunks(BATCH) {
+        let (replica, state, some) = (replica.clone(), state.clone(), some.to_vec());
+        let text = blocking(move || document(&state, replica.image().as_deref(), &some)).await;
+        post(http, &url, text.map_err(|error| error.to_string())?).await?;
+    }
+    if marked < floor {
+        tracing::warn!(from = %marked, to = %floor, "jobs that ended between these revisions have no trace: the events are gone");
+    }
+    let cmd = Cmd { request: None, actor: ACTOR.to_owned(), body: Command::Traced { rev } };
+    context.replica.propose_in(cmd, context.leadership.term).await.map_err(|error| error.to_string())?;
+    Ok(has_more)
+}
+
+/// The next jobs without a trace, of whole revisions, and the last of these revisions.
+fn due(state: &State) -> (Vec<JobId>, Revision) {
+    let (mut jobs, mut last) = (Vec::new(), state.meta.traced_rev.max(state.events_floor()));
+    for event in state.events_since(last).into_iter().flatten() {
+        if event.rev != last && jobs.len() >= BATCH {
+            return (jobs, last);
+        }
+        last = event.rev;
+        if let Change::ResultCommitted { task, .. } = &event.what {
+            jobs.push(task.job);
+        }
+    }
+    (jobs, state.meta.rev)
+}
+
+fn document(state: &State, image: Option<&StateImage>, jobs: &[JobId]) -> String {
+    let of_job = |id: &JobId| {
+        spans_of(state, image, *id).unwrap_or_else(|error| {
+            tracing::warn!(job = %id, %error, "this job has no trace");
+            Vec::new()
+        })
+    };
+    spans::document(state, jobs.iter().flat_map(of_job).collect()).to_string()
+}
+
+/// Of a job in memory or in history.
+fn spans_of(state: &State, image: Option<&StateImage>, id: JobId) -> Result<Vec<Value>, StorageError> {
+    if let Some((job, body)) = state.jobs.get(&id).zip(state.body(id)) {
+        let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
+        return Ok(spans::of(state, &Ended { id, job: &job.value, body, task }));
+    }
+    let Some(image) = image else { return Ok(Vec::new()) };
+    let Some(row) = image.history(state, id)? else { return Ok(Vec::new()) };
+    let (body, task) = (&image.body_of(state, &row)?, row.task.as_ref().map(|task| &task.value));
+    Ok(spans::of(state, &Ended { id, job: &row.job.value, body, task }))
+}
+
+/// `Ok` also if the collector will never take this batch: it must not hold up the later ones.
+async fn post(http: &Http, url: &str, text: String) -> Result<(), String> {
+    let request = Request::post(url).header(CONTENT_TYPE, "application/json").body(text);
+    let answer = tokio::time::timeout(ANSWERS, http.request(request.map_err(|error| format!("{url}: {error}"))?)).await;
+    let answer = answer.map_err(|_| format!("{url} did not answer within {} s", ANSWERS.as_secs()))?;
+    let answer = answer.map_err(|error| {
+        let cause = std::iter::successors(Some::<&dyn Error>(&error), |error| (*error).source()).last();
+        format!("{url}: {}", cause.map(ToString::to_string).unwrap_or_default())
+    })?;
+    match answer.status() {
+        status if status.is_success() => Ok(()),
+        status @ (StatusCode::BAD_REQUEST | StatusCode::PAYLOAD_TOO_LARGE) => {
+            tracing::warn!(url, %status, "the collector refused a batch of traces, which is left out");
+            Ok(())
+        }
+        status => Err(format!("{url} answered {status}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::command::SetPolicy;
+
+    use super::*;
+    use crate::leader::world::{World, one_gpu};
+
+    #[test]
+    fn a_collector_is_named_as_people_know_it() {
+        for named in ["c:4318", "http://c:4318", "http://c:4318/", "http://c:4318/v1/traces"] {
+            assert_eq!(url_of(named).as_deref(), Ok("http://c:4318/v1/traces"));
+        }
+        assert_eq!(url_of("http://[::1]/otlp?a=b").as_deref(), Ok("http://[::1]/otlp?a=b"));
+        for (named, why) in [("https://c", "TLS"), ("a b", "no URL"), ("c:99999", "port"), ("u:secret@c", "password")] {
+            assert!(url_of(named).is_err_and(|told| told.contains(why) && !told.contains("secret")), "{named}");
+        }
+    }
+
+    #[test]
+    fn each_job_that_ends_from_then_on_is_due_once() {
+        let mut world = World::new();
+        let end = |world: &mut World| {
+            let job = world.submit(one_gpu());
+            world.run(Command::Cancel { job });
+            job
+        };
+        end(&mut world);
+        world.run(Command::SetPolicy(SetPolicy { trace_collector: url_of("c:4318").ok(), ..SetPolicy::default() }));
+        let ended: Vec<JobId> = (0..BATCH + 2).map(|_| end(&mut world)).collect();
+        for wanted in [&ended[..BATCH], &ended[BATCH..], &[]] {
+            let (jobs, rev) = due(&world.state);
+            assert_eq!(jobs, wanted);
+            world.run(Command::Traced { rev });
+        }
+    }
+}
