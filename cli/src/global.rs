@@ -18,7 +18,7 @@ pub struct Global {
     #[arg(long, env = "ARES_TIMEOUT", global = true, value_name = "SECONDS")]
     #[arg(hide_env_values = true, allow_negative_numbers = true, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub timeout: Option<u64>,
-    /// table for people, json, jsonl (a document a line), or name (ids and keys alone); simulate also html, history also csv
+    /// table for people, json, jsonl (a document a line), or name (ids and keys alone); simulate also html, history and report also csv
     #[arg(
         long = "output",
         short = 'o',

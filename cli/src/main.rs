@@ -52,6 +52,7 @@ mod service;
 mod settings;
 mod signals;
 mod slurm;
+mod spreadsheet;
 mod terminal;
 mod texts;
 mod topics;

@@ -46,7 +46,11 @@ impl Asked {
 
     /// The refusal of a command that does not have this format.
     pub fn refused(self) -> Failure {
-        let only = if self == Asked::Csv { "only ares history has -o csv" } else { "only ares simulate has -o html" };
+        let only = if self == Asked::Csv {
+            "only ares history and ares report have -o csv"
+        } else {
+            "only ares simulate has -o html"
+        };
         Failure::usage(only).advise(FORMATS)
     }
 }

@@ -1,10 +1,9 @@
-//! HTTP as other programs use it: its answers are what `-o json` prints, and curl and Prometheus, where they are
-//! installed, work with it as the manual says.
+//! HTTP as other programs use it: its answers are what `-o json` prints, and curl, where it is installed, works
+//! with it as the manual says.
 
 use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::net::TcpStream;
+use std::process::Command;
 
 use serde_json::{Value, json};
 
@@ -64,76 +63,12 @@ fn answers_are_what_the_commands_print() {
 }
 
 /// False, loudly, on a machine without the program.
-fn has(program: &str, package: &str) -> bool {
+pub fn has(program: &str, package: &str) -> bool {
     let found = Command::new(program).arg("--version").output();
     if let Err(error) = &found {
         eprintln!("SKIPPED: {program} does not start ({error}); the package {package} has it");
     }
     found.is_ok()
-}
-
-fn monitoring() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/monitoring")
-}
-
-#[test]
-fn promtool_finds_the_metrics_and_alerts_in_order() {
-    if !has("promtool", "prometheus") {
-        return;
-    }
-    let check = |args: &[&str], input: &str| {
-        let mut promtool = Command::new("promtool");
-        promtool
-            .args(args)
-            .current_dir(monitoring())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped());
-        let mut promtool = promtool.spawn().expect("it starts");
-        promtool.stdin.take().expect("piped").write_all(input.as_bytes()).expect("it reads");
-        let ended = promtool.wait_with_output().expect("it ends");
-        assert!(ended.status.success(), "{args:?}: {ended:?}\n{input}");
-    };
-    check(&["check", "config", "prometheus.yml"], "");
-    check(&["test", "rules", "alerts.test.yml"], "");
-    let cluster = Cluster::with_machines();
-    cluster.submit(&["--hold"], "true");
-    check(&["check", "metrics"], &ask(&cluster, "GET /metrics", "", 200));
-}
-
-#[test]
-fn the_dashboard_has_something_to_draw() {
-    if !has("prometheus", "prometheus") || !has("promtool", "prometheus") {
-        return;
-    }
-    let mut cluster = Cluster::with_machines();
-    cluster.join();
-    cluster.submit(&["--hold"], "true");
-    let own = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr()).expect("a port");
-    let replicas =
-        json!({ "job_name": "ares", "scrape_interval": "1s", "static_configs": [{ "targets": cluster.servers }] });
-    // YAML takes JSON.
-    let config = cluster.path("prometheus.yml");
-    std::fs::write(&config, json!({ "scrape_configs": [replicas] }).to_string()).expect("written");
-    let mut prometheus = Command::new("prometheus");
-    prometheus.arg(format!("--web.listen-address={own}")).arg("--config.file").arg(&config);
-    prometheus.arg("--storage.tsdb.path").arg(cluster.path("series"));
-    cluster.machine("prometheus", prometheus);
-
-    let dashboard = std::fs::read_to_string(monitoring().join("grafana.json")).expect("it is there");
-    let dashboard: Value = serde_json::from_str(&dashboard).expect("JSON");
-    let panels = dashboard["panels"].as_array().expect("panels").iter();
-    let targets = panels.flat_map(|panel| panel["targets"].as_array().into_iter().flatten());
-    let queries: Vec<String> =
-        targets.map(|target| target["expr"].as_str().expect("a query").replace("$job", "ares")).collect();
-    assert!(queries.len() > 10, "{queries:?}");
-    let at = format!("http://{own}");
-    for query in &queries {
-        cluster.until(&format!("{query} has a value"), |_| {
-            let asked = Command::new("promtool").args(["query", "instant", &at, query]).output().expect("it ends");
-            asked.status.success() && !asked.stdout.trim_ascii().is_empty()
-        });
-    }
 }
 
 #[test]

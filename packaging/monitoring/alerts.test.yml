@@ -97,3 +97,53 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: ares, instance: r1, reason: SOON }
             exp_annotations: { summary: "Jobs that could start and do not: 4. The planner stands still." }
+  - name: a cluster that is used well
+    interval: 1m
+    input_series:
+      - series: ares_gpus{job="ares", instance="r1", type="h100", state="held"}
+        values: 80x30
+      - series: ares_gpus_held_idle{job="ares", instance="r1", type="h100"}
+        values: 8x30
+      - series: ares_attempts_ended_total{job="ares", instance="r1", tenant="lab", verdict="succeeded"}
+        values: 0+100x30
+      - series: ares_attempts_ended_total{job="ares", instance="r1", tenant="lab", verdict="lost"}
+        values: 0+4x30
+      - series: ares_service_level_ratio{job="ares", instance="r1", tenant="lab"}
+        values: 0.95x30
+      - series: ares_service_target_ratio{job="ares", instance="r1", tenant="lab"}
+        values: 0.95x30
+    alert_rule_test:
+      - { eval_time: 30m, alertname: AresGpusHeldIdle }
+      - { eval_time: 30m, alertname: AresAttemptsLost }
+      - { eval_time: 30m, alertname: AresServiceLevelMissed }
+  - name: a cluster that wastes its time
+    interval: 1m
+    input_series:
+      - series: ares_gpus{job="ares", instance="r1", type="h100", state="held"}
+        values: 80x30
+      - series: ares_gpus_held_idle{job="ares", instance="r1", type="h100"}
+        values: 9x30
+      - series: ares_attempts_ended_total{job="ares", instance="r1", tenant="lab", verdict="succeeded"}
+        values: 0+100x30
+      - series: ares_attempts_ended_total{job="ares", instance="r1", tenant="lab", verdict="lost"}
+        values: 0+6x30
+      - series: ares_service_level_ratio{job="ares", instance="r1", tenant="lab"}
+        values: 0.9x30
+      - series: ares_service_target_ratio{job="ares", instance="r1", tenant="lab"}
+        values: 0.95x30
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: AresGpusHeldIdle
+        exp_alerts:
+          - exp_labels: { severity: info, job: ares, type: h100 }
+            exp_annotations: { summary: "GPUs of type h100 that jobs hold and do not use: 9." }
+      - eval_time: 30m
+        alertname: AresAttemptsLost
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ares }
+            exp_annotations: { summary: Machines or GPUs have ended more than 5 % of the last hour's attempts. }
+      - eval_time: 30m
+        alertname: AresServiceLevelMissed
+        exp_alerts:
+          - exp_labels: { severity: warning, job: ares, tenant: lab }
+            exp_annotations: { summary: Only 90% of the jobs of lab have started as soon as promised. }

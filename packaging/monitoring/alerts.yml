@@ -51,3 +51,26 @@ groups:
           severity: warning
         annotations:
           summary: "Jobs that could start and do not: {{ $value }}. The planner stands still."
+      - alert: AresGpusHeldIdle
+        expr: sum by (job, type) (ares_gpus_held_idle) > 0.1 * sum by (job, type) (ares_gpus)
+        for: 15m
+        labels:
+          severity: info
+        annotations:
+          summary: "GPUs of type {{ $labels.type }} that jobs hold and do not use: {{ $value }}."
+      - alert: AresAttemptsLost
+        expr: >-
+          sum by (job) (increase(ares_attempts_ended_total{verdict=~"lost|gpu_fault|launch_failed_by_node"}[1h])) > 2
+          > 0.05 * sum by (job) (increase(ares_attempts_ended_total[1h]))
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: Machines or GPUs have ended more than 5 % of the last hour's attempts.
+      - alert: AresServiceLevelMissed
+        expr: max by (job, tenant) (ares_service_level_ratio) < max by (job, tenant) (ares_service_target_ratio)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Only {{ $value | humanizePercentage }} of the jobs of {{ $labels.tenant }} have started as soon as promised."

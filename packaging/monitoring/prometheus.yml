@@ -9,3 +9,8 @@ scrape_configs:
     # scheme: https
     # tls_config: { ca_file: /etc/prometheus/ares-ca.pem }
     # authorization: { credentials_file: /etc/prometheus/ares-token }
+  # Figures of each GPU, if you want them: 7 series a GPU. In a secure cluster with the same three lines.
+  - job_name: ares-gpus
+    metrics_path: /metrics/gpus
+    static_configs:
+      - targets: ["10.0.0.1:7401", "10.0.0.2:7401", "10.0.0.3:7401"]

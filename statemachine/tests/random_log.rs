@@ -2,6 +2,7 @@
 //! was told stays true; the same log gives the same state, also when one begins in its middle; a list and the events
 //! after it are a later list.
 
+mod booked;
 mod made;
 mod op;
 mod told;
@@ -236,6 +237,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 default_limit_ms: Some(u64::from(limit / 32) * 10_000),
                 owners: (limit % 3 == 0).then(|| vec!["bob".into()]),
                 members: (limit % 3 == 1).then(|| vec!["ada".into(), "bob".into()]),
+                start_within_ms: (limit % 3 == 2).then(|| u64::from(limit % 2) * 60_000),
                 ..SetTenant::default()
             }))
         }
@@ -393,6 +395,7 @@ proptest! {
         let mut played = world.state.clone();
         same(&mut whole, &mut second);
         same(&mut whole, &mut played);
+        booked::compare(&world.log, fresh());
     }
 
     #[test]

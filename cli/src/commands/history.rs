@@ -16,7 +16,7 @@ Jobs count by their end. The cluster knows them for 90 days; a file that this co
 EXAMPLES:
   ares history --me --since 7d                                   # what you ran in seven days
   ares history --since 1d --state failed --name 'eval*'
-  ares history --since 2026-11-01 --until 2026-12-01 --by user   # the GPU hours of a month
+  ares history --since 2026-11-01 --until 2026-12-01 --by user   # the jobs of a month, added up
   ares history --since 2026-11-01 --until 2026-12-01 -o csv      # the same month for a spreadsheet")]
 pub struct Args {
     #[command(subcommand)]

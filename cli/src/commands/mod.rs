@@ -32,6 +32,7 @@ mod people;
 mod policy;
 mod priority;
 mod queue;
+mod report;
 mod reservation;
 mod resubmit;
 mod run;
@@ -114,6 +115,8 @@ pub enum Command {
     Policy(policy::Args),
     /// What each tenant has used, and what it is owed
     Share(tenant::ShareArgs),
+    /// GPU hours by day, tenant, user and type; GPUs that are held and idle; how soon jobs start
+    Report(report::Args),
     /// The GPU machines
     Nodes(node::ListArgs),
     /// Operate one machine: drain, resume, confirm dead
@@ -208,7 +211,7 @@ impl Command {
     pub fn has_format(&self, asked: Asked) -> bool {
         match self {
             Command::Simulate(_) => asked == Asked::Html,
-            Command::History(_) => asked == Asked::Csv,
+            Command::History(_) | Command::Report(_) => asked == Asked::Csv,
             _ => false,
         }
     }
@@ -242,6 +245,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Reservation(args) => reservation::run(args, global),
         Command::Policy(args) => policy::run(args, global),
         Command::Share(args) => tenant::share(args, global),
+        Command::Report(args) => report::run(args, global),
         Command::Nodes(args) => node::list(args, global),
         Command::Node(args) => node::run(args, global),
         Command::Gpu(args) => gpu::run(args, global),

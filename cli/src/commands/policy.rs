@@ -71,6 +71,9 @@ struct Set {
     /// machine is gone without a word; from 2m on
     #[arg(long, value_name = "TIME")]
     lease: Option<String>,
+    /// A collector of OpenTelemetry that gets the trace of each job that ends, such as http://collector:4318; "" for none
+    #[arg(long, value_name = "URL")]
+    trace_collector: Option<String>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -82,6 +85,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 (request.default_priority_class.is_some(), "--default-priority-class", 2),
                 (request.max_priority.is_some(), "--max-priority", 2),
                 (request.lease_ms.is_some(), "--lease", 2),
+                (request.trace_collector.is_some(), "--trace-collector", 2),
             ];
             runtime()?.block_on(async {
                 needs_level(&client, &newer).await?;
@@ -121,11 +125,12 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         default_priority_class: set.default_priority_class,
         max_priority: max_priority.transpose()?,
         lease_ms: timed("--lease", set.lease.as_deref())?,
+        trace_collector: set.trace_collector.map(|url| if url == "none" { String::new() } else { url }),
     };
     if request == v1::SetPolicyRequest::default() {
         return Err(Failure::usage("nothing to change").advise(
             "name --order, --reservations, --aged-after, --min-run, --preemptions, --claim, --turn-gpu-time, --turn-run, --turn-wait, \
-             --default-priority-class, --max-priority or --lease",
+             --default-priority-class, --max-priority, --lease or --trace-collector",
         ));
     }
     Ok(v1::SetPolicyRequest { request_id: proto::request_id(), ..request })
@@ -163,6 +168,9 @@ fn show(global: &Global) -> Outcome {
                 None => println!("              any number without a class"),
             }
             println!("Lease         {} where a job names none", spelled(policy.lease_ms));
+            if !policy.trace_collector.is_empty() {
+                println!("Traces        go to {}", policy.trace_collector);
+            }
         }
     }
     Ok(ExitCode::SUCCESS)

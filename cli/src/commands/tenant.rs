@@ -13,7 +13,7 @@ use crate::connect::{client, runtime, strangers};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::output::{self, Format, Row};
 use crate::refusal::by_options;
-use crate::values::{duration_ms, size_mib};
+use crate::values::{duration_ms, percent, share_ppm, size_mib};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -92,6 +92,13 @@ struct Set {
     /// People who may submit to it and to tenants below it, in a secure cluster; +NAME adds one, -NAME removes one, "" is for all users
     #[arg(long, value_name = "NAMES", allow_hyphen_values = true)]
     members: Option<String>,
+    /// Promise that its jobs start within this time, or none: 10s 30s 1m 2m 5m 10m 15m 30m 1h 2h 4h 8h 12h 1d 2d 3d 7d. ares report
+    /// service tells whether they do
+    #[arg(long, value_name = "TIME")]
+    start_within: Option<String>,
+    /// The share of its jobs that is promised such a start [default: 95]
+    #[arg(long, alias = "share", value_name = "PERCENT")]
+    start_share: Option<String>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -141,6 +148,8 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
         (request.default_priority_class.is_some(), "--default-priority-class", 2),
         (request.owners.is_some(), "--owners", 2),
         (request.members.is_some(), "--members", 2),
+        (request.start_within_ms.is_some(), "--start-within", 2),
+        (request.start_share_ppm.is_some(), "--start-share", 2),
     ];
     let (whose, warnings) = runtime()?.block_on(async {
         needs_level(&client, &newer).await?;
@@ -242,6 +251,8 @@ fn request(set: Set, create: bool) -> Result<v1::SetTenantRequest, Failure> {
         default_priority_class: set.default_priority_class,
         owners: set.owners.map(|names| v1::Names { names: listed(&names) }),
         members: set.members.map(|names| v1::Names { names: listed(&names) }),
+        start_within_ms: limit_ms("--start-within", set.start_within.as_deref())?,
+        start_share_ppm: set.start_share.map(|text| share_ppm("--start-share", &text)).transpose()?,
     })
 }
 
@@ -333,6 +344,7 @@ fn show(name: &str, global: &Global) -> Outcome {
                 ("Time limit", &limit),
                 ("May wait", &pending),
                 ("Priority", class),
+                ("Promised", &promised(tenant)),
                 ("Owners", &people(&tenant.owners, "none")),
                 ("Members", &people(&tenant.members, "all users")),
                 ("Used", &hours(tenant.usage_gpu_ms)),
@@ -343,6 +355,13 @@ fn show(name: &str, global: &Global) -> Outcome {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn promised(tenant: &v1::Tenant) -> String {
+    match tenant.start_within_ms {
+        0 => "nothing".to_owned(),
+        ms => format!("{} of its jobs start within {}", percent(tenant.start_share_ppm), proto::json::spelled(ms)),
+    }
 }
 
 fn age(ms: u64) -> String {

@@ -1,6 +1,6 @@
 //! What a cluster makes of a job's description: it may be too old for some options, and refuse others.
 
-use proto::{Client, v1};
+use proto::{Client, trace, v1};
 
 use crate::connect::level::{check_level, level};
 use crate::exit::{Failure, USAGE};
@@ -8,7 +8,7 @@ use crate::refusal::with_options;
 
 /// Replicas of an earlier release silently drop fields that they don't know. So a job with such fields first asks for
 /// the cluster's feature level: below theirs, an option that the user gave is refused, and a field that ares added is
-/// left out.
+/// left out. One of those is the span in which ares runs.
 pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
     let (nice, devices, image) = (spec.nice != 0, !spec.devices.is_empty(), !spec.image.is_empty());
     let body = spec.body.get_or_insert_default();
@@ -29,7 +29,9 @@ pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(),
         (is(|attached| attached.once), "--once", 2),
         (is(|attached| attached.slurm), "--compat", 2),
     ];
-    let is_plain = body.cwd_inode == 0 && !body.input && body.attached.is_none();
+    let [parent, state] = [trace::PARENT, trace::STATE].map(|name| std::env::var(name).ok());
+    let traced = trace::variables(parent.as_deref(), state.as_deref());
+    let is_plain = body.cwd_inode == 0 && !body.input && body.attached.is_none() && traced.is_empty();
     if !newer.iter().any(|(is_given, ..)| *is_given) && is_plain {
         return Ok(());
     }
@@ -45,6 +47,9 @@ pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(),
             // What is left of it comes with a name that ares chose.
             spec.name.clear();
         }
+    } else {
+        // Below level 2 a repetition from another span would be another request.
+        trace::pass_on(traced, spec);
     }
     Ok(())
 }

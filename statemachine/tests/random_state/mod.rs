@@ -114,6 +114,13 @@ fn change(state: &mut State, random: &mut Random) {
             state.audit.insert(state.meta.rev.0 % 30, AuditPage { clock_ms: 1, records: 1, lines });
             let own = UserKey { value: random.text(900).into(), session: SessionId(0) };
             state.user_keys.insert(random.text(3), versioned(state, own));
+            let count = state.meta.rev.0;
+            let name = |modulo: u64| "x".repeat((count % modulo) as usize);
+            let period = [Period::Day, Period::Month][(count % 2) as usize]((count % 5) as u32);
+            let account = Account { period, tenant: name(3), gpu_type: name(7), user: name(11) };
+            state.totals.insert(name(3), Totals { submitted: count, ..Totals::default() });
+            state.spent.insert(account.clone(), Spent { held_ms: count, ..Spent::default() });
+            state.waits.insert(account, Waits { started_ms: count, ..Waits::default() });
             state.queues.insert(QueueId(random.below(9) as u16), Queue { name: random.text(9), tenant: TenantId(1) });
         }
         21 => {

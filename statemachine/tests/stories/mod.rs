@@ -1,5 +1,6 @@
 //! What jobs, machines and tenants go through, as stories: each name is a sentence that must stay true.
 
+mod accounts;
 mod arrays;
 mod audit;
 mod cancel_tasks;

@@ -214,7 +214,10 @@ fn spreadsheet(lines: &[impl Serialize], with_heads: bool) -> Result<Vec<u8>, Fa
     let failed = |error: String| Failure::new(FAILURE, error);
     let mut table = csv::WriterBuilder::new().has_headers(with_heads).from_writer(Vec::new());
     lines.iter().try_for_each(|line| table.serialize(line)).map_err(|error| failed(error.to_string()))?;
-    table.into_inner().map_err(|error| failed(error.to_string()))
+    let written = table.into_inner().map_err(|error| failed(error.to_string()))?;
+    let rows: Result<Vec<_>, _> =
+        csv::ReaderBuilder::new().has_headers(false).from_reader(&*written).records().collect();
+    crate::spreadsheet::lines(&rows.map_err(|error| failed(error.to_string()))?)
 }
 
 #[cfg(test)]
@@ -228,12 +231,13 @@ mod tests {
 
     #[test]
     fn a_spreadsheet_has_one_head_and_quotes_what_needs_it() {
-        let records = [Record::of(&job(3, "a,b")), Record::of(&job(4, "c"))];
+        let records = [Record::of(&job(3, "a,b")), Record::of(&job(4, "=c"))];
         let text = |with_heads| String::from_utf8(spreadsheet(&records, with_heads).expect("written")).expect("text");
         let with_heads = text(true);
         let mut lines = with_heads.lines();
         assert!(lines.next().is_some_and(|head| head.starts_with("id,array_job,array_index,name,user,tenant,state,")));
         assert!(lines.next().is_some_and(|line| line.starts_with("3,,,\"a,b\",ann,,FAILED,")), "{with_heads}");
+        assert!(lines.next().is_some_and(|line| line.starts_with("4,,,'=c,")), "no name is a formula: {with_heads}");
         assert_eq!((with_heads.lines().count(), text(false).lines().count()), (3, 2));
     }
 

@@ -1,0 +1,33 @@
+//! Shares, which people write in percent and the cluster keeps in parts per million.
+
+use crate::exit::Failure;
+
+const PPM_OF_PERCENT: f64 = 10_000.0;
+
+/// `95`, `99.9%`.
+pub fn share_ppm(option: &str, text: &str) -> Result<u32, Failure> {
+    let percent = text.trim_end_matches('%').trim().parse::<f64>().ok();
+    // Below 1 it is more likely meant as a part of the whole.
+    let ppm =
+        percent.filter(|percent| (1.0..=100.0).contains(percent)).map(|percent| (percent * PPM_OF_PERCENT).round());
+    ppm.map(|ppm| ppm as u32).ok_or_else(|| {
+        Failure::usage(format!("{option} {text:?} is no percentage from 1 to 100")).advise("write such as 95 or 99.9")
+    })
+}
+
+/// `99.9 %`.
+pub fn percent(ppm: u32) -> String {
+    format!("{} %", f64::from(ppm) / PPM_OF_PERCENT)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_share_is_shown_as_it_was_typed() {
+        let shown = |text| share_ppm("--start-share", text).ok().map(percent);
+        assert_eq!(["95", "99.9%", "100 %"].map(shown), ["95 %", "99.9 %", "100 %"].map(|text| Some(text.to_owned())));
+        assert_eq!(["0.95", "101", "NaN", ""].map(shown), [None, None, None, None]);
+    }
+}
