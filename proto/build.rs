@@ -19,6 +19,7 @@ const FILES: &[&str] = &[
     "peer",
     "tenants",
     "reservations",
+    "reports",
     "audit",
     "invitations",
     "people",

@@ -93,7 +93,7 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
     get("/machines/gpus").is(200).tells(&[&format!("job {runs} of {USER}"), "NV2", "quarantined"]);
     get("/machines/cores").is(200).tells(&["0 jobs"]);
     get("/map?by=user").is(200).tells(&["2 machines with 8 GPUs", USER]);
-    get("/usage").is(200).tells(&["default"]);
+    get("/usage").is(200).tells(&["GPU hours in 30 days", "0 of 6 held GPUs", "default"]);
     let typed = "%3Cimg+src%3Dx%3E%22%27";
     let (chosen, lost) = (format!("/queue?name={typed}"), format!("/map?at={typed}"));
     for path in ["/", "/queue", &chosen, &running, &waiting, "/machines/gpus", "/cluster"] {

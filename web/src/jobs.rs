@@ -191,8 +191,16 @@ pub(crate) async fn preview(asked: &Asked) -> Result<Response<Body>, Problem> {
 async fn request_of(asked: &Asked) -> Result<v1::SubmitJobRequest, Problem> {
     let submission: Submission = asked.body()?;
     asked.calls.needs_level_2(&submission.newer()).await?;
-    let job = Some(submission.into_spec()?);
-    Ok(v1::SubmitJobRequest { request_id: asked.request_id()?, job, user: asked.user.clone() })
+    let header = |name: &str| asked.headers.get(name).and_then(|value| value.to_str().ok());
+    let mut traced = proto::trace::variables(header("traceparent"), header("tracestate"));
+    let status = |calls: Calls| async move { calls.cluster().status(v1::StatusRequest {}).await };
+    // Below level 2 a repetition from another span would be another request.
+    if !traced.is_empty() && asked.calls.read(status).await?.level < 2 {
+        traced.clear();
+    }
+    let mut job = submission.into_spec()?;
+    proto::trace::pass_on(traced, &mut job);
+    Ok(v1::SubmitJobRequest { request_id: asked.request_id()?, job: Some(job), user: asked.user.clone() })
 }
 
 /// What can be done to a job that is there.

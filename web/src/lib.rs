@@ -21,6 +21,7 @@ pub mod look;
 mod manual;
 mod operators;
 mod problem;
+mod reports;
 mod routes;
 mod schema;
 mod source;

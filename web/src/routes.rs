@@ -11,7 +11,7 @@ use crate::document::{DOCUMENT, operation};
 use crate::door::House;
 use crate::operators::{self, Kind};
 use crate::problem::Problem;
-use crate::{answer, dashboard, events, files, guard, jobs, lists, logs, manual, tasks};
+use crate::{answer, dashboard, events, files, guard, jobs, lists, logs, manual, reports, tasks};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
@@ -42,6 +42,10 @@ enum Route {
     ListKeys,
     WatchKeys,
     ShowCluster,
+    ReportUsage,
+    ReportIdle,
+    ReportService,
+    ScrapeGpus,
     Scrape,
     IsLive,
     IsReady,
@@ -88,6 +92,10 @@ const ROUTES: &[(Route, &str, &str)] = &[
     (Route::ListKeys, "get", "/v1/keys"),
     (Route::WatchKeys, "get", "/v1/events"),
     (Route::ShowCluster, "get", "/v1/cluster"),
+    (Route::ReportUsage, "get", "/v1/report/usage"),
+    (Route::ReportIdle, "get", "/v1/report/idle"),
+    (Route::ReportService, "get", "/v1/report/service"),
+    (Route::ScrapeGpus, "get", "/metrics/gpus"),
     (Route::Scrape, "get", "/metrics"),
     (Route::IsLive, "get", "/livez"),
     (Route::IsReady, "get", "/readyz"),
@@ -153,6 +161,10 @@ async fn answered(inside: Inside, house: House, request: Request<Body>) -> Resul
         Route::ListKeys => lists::keys(&asked).await,
         Route::WatchKeys => events::watch(&asked, &house).await,
         Route::ShowCluster => lists::cluster(&asked, &house).await,
+        Route::ReportUsage => reports::usage(&asked).await,
+        Route::ReportIdle => reports::idle(&asked).await,
+        Route::ReportService => reports::service(&asked).await,
+        Route::ScrapeGpus => reports::gpus(&asked).await,
         Route::Scrape => lists::metrics(&asked).await,
         Route::IsLive => Ok(answer::text(StatusCode::OK, answer::TEXT, "ok\n".to_owned())),
         Route::IsReady => lists::ready(&asked).await,
