@@ -87,6 +87,7 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
     assert!(told.starts_with(&begin), "{told}");
     cluster.ares(&["top", "--once"]).ok().shows(&[&begin, "gpus is sick: GPU 7", "A cell is a GPU", "needs 4 GPUs"]);
     get("/").is(200).tells(&[&begin, "gpus is sick: GPU 7", "needs 4 GPUs", "ares top"]);
+    assert!(get("/metrics").page.contains("\nares_raft_quorum_silent_seconds 0\n"), "one replica is its own majority");
     let (running, waiting) = (format!("/jobs/{runs}"), format!("/jobs/{waits}"));
     get(&running).is(200).tells(&["It has run for", " on gpus."]);
     get(&waiting).is(200).tells(&["It waits: needs 4 GPUs", &format!("job {runs} ("), "Sign in to steer it"]);

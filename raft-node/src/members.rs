@@ -78,6 +78,10 @@ impl Replica {
         let marks = *self.shared().marks().borrow();
         let index = |id: Option<crate::raft::types::LogId>| id.map_or(0, |id| id.index);
         let leader = metrics.current_leader.and_then(|id| Some((id, peer_of(&metrics, id)?)));
+        let members = members_of(&metrics);
+        // The only voter is its own majority, and sends no heartbeats that would renew the time.
+        let is_alone = members.iter().all(|member| !member.voter || member.id == metrics.id);
+        let silent_ms = metrics.last_quorum_acked.map(|acked| acked.elapsed().as_millis() as u64);
         Metrics {
             role: role(metrics.state),
             term: metrics.current_term,
@@ -90,8 +94,8 @@ impl Replica {
             image_index: marks.image.unwrap_or(0),
             disk_full: self.disk_full(),
             digest: *self.shared().digest().borrow(),
-            members: members_of(&metrics),
-            quorum_silent_ms: metrics.last_quorum_acked.map(|acked| acked.elapsed().as_millis() as u64),
+            members,
+            quorum_silent_ms: silent_ms.map(|ms| if is_alone { 0 } else { ms }),
         }
     }
 

@@ -135,12 +135,16 @@ fn of_gpus(overview: &v1::Overview) -> String {
         return format!("{jobs} {run} on {} without GPUs", counted(machines.len() as u64, "machine"));
     }
     let sick_on = machines.iter().filter(|machine| machine.gpus().any(|gpu| gpu == GpuState::Sick)).count();
+    let sick = match gpus.count(Mark::Sick) {
+        1 => "sick".to_owned(),
+        _ => format!("sick on {}", counted(sick_on as u64, "machine")),
+    };
     let (held, free) = (gpus.count(Mark::Held), gpus.count(Mark::Free));
     let mut told = format!("{} of {} {} held by jobs", grouped(held), counted(gpus.all(), "GPU"), are(held));
     told += &format!(", {} {} free", if free == 0 { "none".to_owned() } else { grouped(free) }, are(free.max(1)));
     for (count, what) in [
         (gpus.count(Mark::SetAside), "set aside".to_owned()),
-        (gpus.count(Mark::Sick), format!("sick on {}", counted(sick_on as u64, "machine"))),
+        (gpus.count(Mark::Sick), sick),
         (gpus.count(Mark::Out) + gpus.count(Mark::Silent), "out of service".to_owned()),
     ] {
         if count > 0 {
