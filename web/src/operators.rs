@@ -184,6 +184,8 @@ async fn set_tenant(asked: &Asked, create: bool) -> Result<(), Problem> {
         default_priority_class: given.name("default_priority_class"),
         owners: names("owners"),
         members: names("members"),
+        start_within_ms: None,
+        start_share_ppm: None,
     };
     asked.calls.change(call!(tenants, set_tenant, request)).await.map(drop)
 }
@@ -249,6 +251,7 @@ pub(crate) async fn set_policy(asked: &Asked) -> Answer {
         default_priority_class: given.name("default_priority_class"),
         max_priority: given.of::<Option<i32>>("max_priority").map(|most| most.unwrap_or(i32::MAX)),
         lease_ms: given.of("lease_ms"),
+        trace_collector: None,
     };
     asked.calls.change(call!(tenants, set_policy, request)).await.map_err(|problem| problem.naming(&asked.body))?;
     policy(asked).await
