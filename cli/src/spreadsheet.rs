@@ -4,9 +4,7 @@ use crate::exit::{FAILURE, Failure};
 
 /// The lines of these rows. A spreadsheet runs a cell that begins with one of `= + - @` as a formula, also behind blanks:
 /// such a cell gets a `'` before it, unless it is a whole number.
-pub fn lines<Row: IntoIterator<Item = impl AsRef<str>>>(
-    rows: impl IntoIterator<Item = Row>,
-) -> Result<Vec<u8>, Failure> {
+pub fn lines(rows: impl IntoIterator<Item = impl IntoIterator<Item = impl AsRef<str>>>) -> Result<Vec<u8>, Failure> {
     let failed = |error: String| Failure::new(FAILURE, error);
     let mut table = csv::Writer::from_writer(Vec::new());
     for row in rows {
