@@ -15,8 +15,8 @@ use crate::problem::Problem;
 
 /// Jobs of a page that the reader chose.
 const JOBS: u32 = 100;
-/// Pages that are asked for while they are empty, as those of a filter may be.
-const EMPTY_PAGES: usize = 20;
+/// Most calls for one page: with a filter each ends after some time, with what it has found.
+const CALLS: usize = 8;
 /// Of jobs that have not ended.
 const STATES: [&str; 6] = ["PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST"];
 /// The fields of the form, which are the options of `ares queue`.
@@ -67,11 +67,15 @@ pub(super) async fn chosen(visit: &Visit<'_>) -> Result<View, Problem> {
     let with_ended = !query.get("all").is_empty();
     let ended = with_ended || OUTCOMES.contains(&query.get("state"));
     let mut reply = v1::ListJobsReply { next_page: query.get("page").to_owned(), ..Default::default() };
-    for _ in 0..EMPTY_PAGES {
-        let (read, page, filter) = (v1::ReadMode::Stale.into(), reply.next_page, Some(filter.clone()));
-        let request = &v1::ListJobsRequest { read, ended, limit: JOBS, page, filter, brief: true, by_id: false };
-        reply = visit.calls.read(|calls: Calls| async move { calls.jobs().list_jobs(request.clone()).await }).await?;
-        if !reply.jobs.is_empty() || reply.next_page.is_empty() {
+    for _ in 0..CALLS {
+        let (read, limit, filter) = (v1::ReadMode::Stale.into(), JOBS - reply.jobs.len() as u32, Some(filter.clone()));
+        let request =
+            &v1::ListJobsRequest { read, ended, limit, page: reply.next_page, filter, brief: true, by_id: false };
+        let more =
+            visit.calls.read(|calls: Calls| async move { calls.jobs().list_jobs(request.clone()).await }).await?;
+        reply.jobs.extend(more.jobs);
+        reply.next_page = more.next_page;
+        if reply.jobs.len() >= JOBS as usize || reply.next_page.is_empty() {
             break;
         }
     }
