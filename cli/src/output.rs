@@ -46,7 +46,11 @@ impl Asked {
 
     /// The refusal of a command that does not have this format.
     pub fn refused(self) -> Failure {
-        let only = if self == Asked::Csv { "only ares history has -o csv" } else { "only ares simulate has -o html" };
+        let only = if self == Asked::Csv {
+            "only ares history and ares report have -o csv"
+        } else {
+            "only ares simulate has -o html"
+        };
         Failure::usage(only).advise(FORMATS)
     }
 }
@@ -131,7 +135,7 @@ fn fitted(mut rows: Vec<Vec<String>>, width: Option<usize>) -> Vec<String> {
 }
 
 /// One line a row, whatever its width.
-fn aligned(rows: &[Vec<String>]) -> Vec<String> {
+pub fn aligned(rows: &[Vec<String>]) -> Vec<String> {
     let mut table = Table::new();
     table.load_style(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     rows.iter().for_each(|row| {
@@ -145,7 +149,7 @@ fn aligned(rows: &[Vec<String>]) -> Vec<String> {
 }
 
 /// Lines of at most `room` characters, broken between words where they allow it.
-fn wrapped(text: &str, room: usize) -> Vec<String> {
+pub fn wrapped(text: &str, room: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
         match lines.last_mut() {

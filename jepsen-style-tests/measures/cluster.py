@@ -10,6 +10,14 @@ def say(**figure):
     print(json.dumps(figure), flush=True)
 
 
+def example(name):
+    """A program beside the binary."""
+    path = pathlib.Path(ARES).parent / "examples" / name
+    if not path.exists():
+        sys.exit(f"{path} is missing: cargo build --release --workspace --bin ares --example {name}")
+    return path
+
+
 def rss_kib(process):
     text = pathlib.Path(f"/proc/{process.pid}/status").read_text()
     return int(text.split("VmRSS:")[1].split()[0])
@@ -21,18 +29,19 @@ def cpu_s(process):
 
 
 class Cluster:
-    """Three replicas, and so many agents with simulated GPUs."""
+    """Replicas, and agents with simulated GPUs."""
 
-    def __init__(self, agents=AGENTS):
+    def __init__(self, replicas=3, agents=AGENTS, is_secure=False):
         self.dir = pathlib.Path(tempfile.mkdtemp(prefix="ares-figures-"))
         self.replicas, self.agents, self.addresses, self.env = {}, [], [], dict(os.environ)
-        for at in range(3):
-            join = ["--bootstrap"] if at == 0 else ["--join", self.addresses[0]]
+        found = ["--bootstrap", "--secure"] if is_secure else ["--bootstrap"]
+        for at in range(replicas):
+            join = found if at == 0 else ["--join", self.addresses[0]]
             self.start(at, [*join, "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"])
             self.addresses.append(self.read_env(at))
             self.env["ARES_SERVER"] = self.addresses[0]
         self.env["ARES_SERVER"] = ",".join(self.addresses)
-        self.until(lambda: sum(member["voter"] for member in self.leader()["members"]) == 3, "three voters")
+        self.until(lambda: sum(member["voter"] for member in self.leader()["members"]) == replicas, "all voters")
         for at in range(agents):
             args = ["agent", "--dir", str(self.dir / f"a{at}"), "--name", f"n{at}", "--gpus", "sim:hgx-h100", "--allow-root-jobs"]
             self.agents.append(self.spawn(args, f"a{at}"))
@@ -74,6 +83,23 @@ class Cluster:
 
     def bench(self, *args):
         return subprocess.Popen([ARES, "bench", *args, "-o", "json"], env=self.env, stdout=subprocess.PIPE)
+
+    def become(self, user):
+        """Clients call as this user from now on: the waiting jobs of each are limited."""
+        if self.env.get("ARES_CA"):
+            self.env["ARES_TOKEN"] = ""
+            self.env["ARES_TOKEN"] = self.ares("token", "create", "--user", user, "--name", user, "--expires", "1h")["token"]
+
+    def link_slurm(self):
+        self.ares("slurm-links", str(self.dir / "bin"))
+        self.env["PATH"] = f"{self.dir / 'bin'}:{self.env['PATH']}"
+        self.env["ARES"] = os.path.abspath(ARES)
+
+    def shell(self, line):
+        """Runs a line of bash; returns the seconds that it took, and what it printed."""
+        began = time.monotonic()
+        done = subprocess.run(["bash", "-o", "pipefail", "-c", line], env=self.env, cwd=self.dir, check=True, stdout=subprocess.PIPE, text=True)
+        return time.monotonic() - began, done.stdout
 
     def cpu_all_s(self):
         return [cpu_s(self.replicas[at]) for at in self.replicas]

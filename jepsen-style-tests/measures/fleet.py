@@ -1,9 +1,8 @@
 """Many machines, each with a job that runs, and ten jobs that wait for each."""
-import json, math, os, pathlib, subprocess, sys, threading, time
+import json, math, subprocess, sys, threading, time
 
-from .cluster import ARES, Cluster, cpu_s, rss_kib, say
+from .cluster import ARES, Cluster, cpu_s, example, rss_kib, say
 
-FLEET = os.environ.get("ARES_FLEET", str(pathlib.Path(ARES).parent / "examples/fleet"))
 # Three times as long as a machine may be silent and still get work: a lease that a change of the leader endangers would end.
 LEASE = "20s"
 
@@ -12,7 +11,7 @@ class Fleet:
     """Simulated machines, and the newest of their figures."""
 
     def __init__(self, cluster, machines):
-        self.process = subprocess.Popen([FLEET, "--agents", str(machines)], env=cluster.env, stdout=subprocess.PIPE, text=True)
+        self.process = subprocess.Popen([example("fleet"), "--agents", str(machines)], env=cluster.env, stdout=subprocess.PIPE, text=True)
         cluster.agents.append(self.process)
         self.census, self.at = {}, 0.0
         threading.Thread(target=self.read, daemon=True).start()
@@ -46,7 +45,7 @@ def of_size(machines):
         cluster.until(lambda: fleet.census["running"] == machines, "a job on each machine", within=300)
         figures = {"start_all_s": round(time.monotonic() - began, 1)}
         load(cluster, "--clients", "8", "--batch", "50", "--seconds", "600", "--jobs", str(10 * machines))
-        last = str(cluster.ares("submit", "--gpus", "8", "--", "true")["job_id"])
+        last = cluster.ares("submit", "--gpus", "8", "--", "true")
         time.sleep(5)
 
         at = cluster.addresses.index(cluster.leader()["address"])
@@ -55,8 +54,8 @@ def of_size(machines):
         figures["leader_cores"] = round((cpu_s(cluster.replicas[at]) - before) / 10, 3)
         figures["nodes_s"] = seconds_of(cluster, "nodes")
         figures["queue_s"] = seconds_of(cluster, "queue")
-        figures["why_s"] = seconds_of(cluster, "why", last)
-        revision = cluster.ares("submit", "--hold", "--", "true")["revision"]
+        figures["why_s"] = seconds_of(cluster, "why", str(last))
+        revision = cluster.ares("get", f"/state/{cluster.ares('submit', '--hold', '--', 'true')}")[0]["mod_revision"]
         figures["watch_s"] = seconds_of(cluster, "watch", "/state/", "--prefix", "--from", str(revision), "--count", "1")
         most_kib = max(map(rss_kib, cluster.replicas.values()))
 

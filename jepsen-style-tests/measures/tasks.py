@@ -23,7 +23,7 @@ def tasks(options):
             floor = floor_per_s(1_000)
             used = lambda: (machine_cpu_s(), sum(cluster.cpu_all_s()), sum(map(cpu_s, cluster.agents)))
             before, began = used(), time.monotonic()
-            array = cluster.ares("submit", "--array", f"0-{count - 1}", "--", "true")["job_id"]
+            array = cluster.ares("submit", "--array", f"0-{count - 1}", "--", "true")
             if subprocess.run([ARES, "wait", str(array)], env=cluster.env, capture_output=True).returncode != 0:
                 sys.exit("not all tasks succeeded")
             per_s = count / (time.monotonic() - began)

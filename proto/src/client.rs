@@ -373,6 +373,7 @@ calls! {
     read_call list_tasks(v1::jobs_client::JobsClient<Transport>, v1::ListTasksRequest) -> v1::ListTasksReply;
     read_call watch_job(v1::jobs_client::JobsClient<Transport>, v1::WatchJobRequest) -> tonic::Streaming<v1::Job>;
     read_call permit_steps(v1::jobs_client::JobsClient<Transport>, v1::PermitStepsRequest) -> v1::PermitStepsReply;
+    read_call get_overview(v1::overviews_client::OverviewsClient<Transport>, v1::GetOverviewRequest) -> v1::Overview;
     read_call get(v1::keyspace_client::KeyspaceClient<Transport>, v1::GetRequest) -> v1::GetReply;
     read_call watch(v1::keyspace_client::KeyspaceClient<Transport>, v1::WatchRequest) -> tonic::Streaming<v1::WatchReply>;
     leader_call open_session(v1::locks_client::LocksClient<Transport>, v1::OpenSessionRequest) -> v1::OpenSessionReply;
@@ -405,6 +406,9 @@ calls! {
     leader_call create_reservation(v1::reservations_client::ReservationsClient<Transport>, v1::CreateReservationRequest) -> v1::CreateReservationReply;
     leader_call delete_reservation(v1::reservations_client::ReservationsClient<Transport>, v1::DeleteReservationRequest) -> v1::DeleteReservationReply;
     read_call list_reservations(v1::reservations_client::ReservationsClient<Transport>, v1::ListReservationsRequest) -> v1::ListReservationsReply;
+    read_call get_usage(v1::reports_client::ReportsClient<Transport>, v1::GetUsageRequest) -> v1::UsageReport;
+    leader_call get_idle(v1::reports_client::ReportsClient<Transport>, v1::GetIdleRequest) -> v1::IdleReport;
+    read_call get_service(v1::reports_client::ReportsClient<Transport>, v1::GetServiceRequest) -> v1::ServiceReport;
     leader_call mark_state(v1::audit_client::AuditClient<Transport>, v1::MarkStateRequest) -> v1::MarkStateReply;
     read_call save_snapshot(v1::audit_client::AuditClient<Transport>, v1::SaveSnapshotRequest) -> tonic::Streaming<v1::SnapshotPart>;
     read_call list_records(v1::audit_client::AuditClient<Transport>, v1::ListRecordsRequest) -> v1::ListRecordsReply;

@@ -6,6 +6,7 @@ use std::task::{Context, Poll};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Either};
+use proto::client::Transport;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::codegen::http::header::CONTENT_TYPE;
@@ -14,9 +15,10 @@ use tower::Service;
 use tower::util::BoxCloneSyncService;
 use trust::Met;
 
-use crate::routes;
+use crate::{dashboard, routes};
 
-/// Requests of a replica that wait for news at a time: event streams, and those that wait for the end of a job.
+/// Requests of a replica that wait for news at a time: event streams, output and files, and those that wait for the end
+/// of a job.
 const WAITING: usize = 1_000;
 
 /// What the door asks its replica.
@@ -28,6 +30,9 @@ pub trait Host: Send + Sync + 'static {
     fn machine(&self) -> String;
 
     fn is_secure(&self) -> bool;
+
+    /// A connection to the agent of this machine, made when it is first used; `None` if there is no such machine.
+    fn agent(&self, node: &str) -> Option<Transport>;
 
     /// The proven name of a caller; `None` in an open cluster, and for strangers.
     fn name_of(&self, met: Option<&Met>, headers: &HeaderMap) -> Option<String>;
@@ -45,11 +50,18 @@ pub struct Door<S> {
 pub(crate) struct House {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) waiting: Arc<Semaphore>,
+    pub(crate) pages: Arc<dashboard::Kept>,
+}
+
+impl House {
+    pub(crate) fn new(host: Arc<dyn Host>) -> Self {
+        Self { host, waiting: Arc::new(Semaphore::new(WAITING)), pages: Arc::default() }
+    }
 }
 
 impl<S> Door<S> {
     pub fn new(inner: S, host: Arc<dyn Host>) -> Self {
-        Self { inner, house: House { host, waiting: Arc::new(Semaphore::new(WAITING)) } }
+        Self { inner, house: House::new(host) }
     }
 }
 

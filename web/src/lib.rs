@@ -7,15 +7,25 @@
 mod answer;
 mod asked;
 mod calls;
+pub mod dashboard;
 mod document;
 mod door;
 mod events;
+mod files;
 mod guard;
+mod ids;
 mod jobs;
 mod lists;
+mod logs;
+pub mod look;
+mod manual;
+mod operators;
 mod problem;
+mod reports;
 mod routes;
 mod schema;
+mod source;
 mod submission;
+mod tasks;
 
 pub use door::{Door, Host};

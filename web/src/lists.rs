@@ -1,9 +1,8 @@
-//! Machines, tenants, keys and the replica itself.
+//! Machines, keys and the replica itself.
 
 use std::time::Duration;
 
 use proto::v1::metrics_client::MetricsClient;
-use proto::v1::tenants_client::TenantsClient;
 use proto::{reason, v1};
 use serde::Deserialize;
 use serde_json::json;
@@ -19,7 +18,7 @@ use crate::problem::Problem;
 /// Machines of a page, unless the request names another number: the largest take some kilobytes each.
 const PAGE: u32 = 500;
 /// The content type of Prometheus' text format.
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+pub(crate) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// A leader that heard no majority for so long may have been replaced.
 const SILENT: Duration = Duration::from_secs(5);
 
@@ -71,16 +70,6 @@ pub(crate) async fn node(asked: &Asked) -> Result<Response<Body>, Problem> {
     }
 }
 
-pub(crate) async fn tenants(asked: &Asked) -> Result<Response<Body>, Problem> {
-    let call = |calls: Calls| async move {
-        let mut tenants = TenantsClient::new(calls).max_decoding_message_size(proto::client::MAX_MESSAGE);
-        tenants.list_tenants(v1::ListTenantsRequest::default()).await
-    };
-    let reply = asked.calls.read(call).await?;
-    let tenants: Vec<_> = reply.tenants.iter().map(proto::json::tenant).collect();
-    Ok(answer::json(StatusCode::OK, &json!({ "tenants": tenants })))
-}
-
 pub(crate) async fn keys(asked: &Asked) -> Result<Response<Body>, Problem> {
     let Paged { limit, page, prefix } = asked.parameters()?;
     let request = v1::GetRequest { key: prefix, prefix: true, limit, after: page, ..Default::default() };
@@ -107,6 +96,11 @@ pub(crate) async fn cluster(asked: &Asked, house: &House) -> Result<Response<Bod
     Ok(answer::json(StatusCode::OK, &proto::json::status(&house.host.address(), &status)))
 }
 
+pub(crate) async fn version(asked: &Asked) -> Result<Response<Body>, Problem> {
+    let v1::StatusReply { version, level, known_level, .. } = status(asked).await?;
+    Ok(answer::json(StatusCode::OK, &json!({ "version": version, "level": level.max(1), "known_level": known_level })))
+}
+
 /// For load balancers: whether the replica can answer more than its own status.
 pub(crate) async fn ready(asked: &Asked) -> Result<Response<Body>, Problem> {
     let status = status(asked).await?;
@@ -121,7 +115,7 @@ pub(crate) async fn ready(asked: &Asked) -> Result<Response<Body>, Problem> {
 pub(crate) async fn metrics(asked: &Asked) -> Result<Response<Body>, Problem> {
     let call = |calls: Calls| async move {
         let mut metrics = MetricsClient::new(calls).max_decoding_message_size(proto::client::MAX_MESSAGE);
-        metrics.scrape(v1::ScrapeRequest {}).await
+        metrics.scrape(v1::ScrapeRequest::default()).await
     };
     Ok(answer::text(StatusCode::OK, METRICS, asked.calls.read(call).await?.text))
 }

@@ -27,11 +27,13 @@ mod login;
 mod logs;
 mod man;
 mod node;
+mod open;
 mod partition;
 mod people;
 mod policy;
 mod priority;
 mod queue;
+mod report;
 mod reservation;
 mod resubmit;
 mod run;
@@ -43,6 +45,7 @@ mod steer;
 mod submit;
 mod tenant;
 mod token;
+mod top;
 mod topology;
 mod update;
 mod verify;
@@ -100,6 +103,10 @@ pub enum Command {
     Why(OneJob),
     /// Jobs that wait and run, in the order in which the planner looks at them
     Queue(queue::Args),
+    /// The cluster at a glance: a sentence, the map of its GPUs and the queue, drawn anew until you press q
+    Top(top::Args),
+    /// Show the dashboard in this machine's browser, with your login
+    Open(open::Args),
     /// Tenants: groups of users, with their shares, guarantees and limits
     Tenant(tenant::Args),
     /// Named priorities, and which tenants may use them
@@ -114,6 +121,8 @@ pub enum Command {
     Policy(policy::Args),
     /// What each tenant has used, and what it is owed
     Share(tenant::ShareArgs),
+    /// GPU hours by day, tenant, user and type; GPUs that are held and idle; how soon jobs start
+    Report(report::Args),
     /// The GPU machines
     Nodes(node::ListArgs),
     /// Operate one machine: drain, resume, confirm dead
@@ -208,7 +217,7 @@ impl Command {
     pub fn has_format(&self, asked: Asked) -> bool {
         match self {
             Command::Simulate(_) => asked == Asked::Html,
-            Command::History(_) => asked == Asked::Csv,
+            Command::History(_) | Command::Report(_) => asked == Asked::Csv,
             _ => false,
         }
     }
@@ -235,6 +244,8 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Show(args) => show::run(args, global),
         Command::Why(args) => why::run(args, global),
         Command::Queue(args) => queue::run(args, global),
+        Command::Top(args) => top::run(args, global),
+        Command::Open(args) => open::run(args, global),
         Command::Tenant(args) => tenant::run(args, global),
         Command::Priority(args) => priority::run(args, global),
         Command::License(args) => license::run(args, global),
@@ -242,6 +253,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Reservation(args) => reservation::run(args, global),
         Command::Policy(args) => policy::run(args, global),
         Command::Share(args) => tenant::share(args, global),
+        Command::Report(args) => report::run(args, global),
         Command::Nodes(args) => node::list(args, global),
         Command::Node(args) => node::run(args, global),
         Command::Gpu(args) => gpu::run(args, global),

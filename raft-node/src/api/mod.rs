@@ -19,11 +19,13 @@ mod locks;
 mod metrics;
 mod notes;
 mod operate;
+mod overview;
 mod people;
 mod permits;
 pub mod refusals;
 mod relay;
 mod renew;
+mod reports;
 pub mod requests;
 mod reservations;
 pub mod roll;
@@ -72,6 +74,7 @@ pub struct Api {
     pub touch: Touch,
     tables: Tables,
     outlooks: why::Outlooks,
+    overviews: overview::Overviews,
     silence: silence::Silence,
     refusals: refusals::Refusals,
     readings: permits::Readings,
@@ -95,6 +98,7 @@ impl Api {
             touch: Touch::default(),
             tables,
             outlooks,
+            overviews: Default::default(),
             silence,
             refusals,
             readings,
