@@ -1,0 +1,127 @@
+"""Packs calls of a function into the scripts of jobs, and reads what these leave."""
+
+from __future__ import annotations
+
+import ast
+import base64
+import functools
+import inspect
+import linecache
+import os
+import pickle
+import re
+import site
+import sys
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from types import FunctionType, ModuleType
+from typing import IO, Any
+
+import cloudpickle
+
+from . import _runner
+from ._errors import RemoteTraceback, TaskError, TooLarge
+
+Call = tuple[Sequence[object], Mapping[str, object]]
+
+# The most that a job's command, variables and script may have together.
+JOB_BYTES = 256 << 10
+VERSION = "{}.{}".format(*sys.version_info)
+
+
+def scripts(
+    function: Callable[..., object], tasks: Sequence[Sequence[Call]], python: str, room: int
+) -> list[tuple[str, int]]:
+    """As few scripts of at most `room` bytes as hold the tasks, each with the number of its tasks."""
+    head = f"#!/usr/bin/env {python}\n{_source(_runner)}\n"
+    # Four bytes become five characters.
+    most = (room - len(head.encode()) - 64) * 4 // 5
+    shared = (_source(cloudpickle.cloudpickle), _paths(), cloudpickle.dumps(function))
+    pickled = [cloudpickle.dumps(calls) for calls in tasks]
+
+    def refusal(what: str, size: int) -> TooLarge:
+        return TooLarge(
+            f"{what} {size} bytes as a pickle, and a job holds {most} packed ones: "
+            "let the function read large data from a file or a server"
+        )
+
+    def split(first: int, end: int) -> list[tuple[str, int]]:
+        if packed := _packed(pickle.dumps((*shared, pickled[first:end])), most):
+            return [(f"{head}main({VERSION!r}, {base64.b85encode(packed).decode()!r})\n", end - first)]
+        if end - first > 1:
+            return split(first, (first + end) // 2) + split((first + end) // 2, end)
+        if not _packed(pickle.dumps((*shared, [])), most):
+            raise refusal("the function, with the variables that it uses, has", len(shared[2]))
+        raise refusal(f"the arguments of task {first} have", len(pickled[first]))
+
+    return split(0, len(pickled)) if pickled else []
+
+
+def _packed(data: bytes, most: int) -> bytes | None:
+    """None as soon as it is clear that they don't fit."""
+    packer, packed = zlib.compressobj(), b""
+    for at in range(0, len(data), JOB_BYTES):
+        packed += packer.compress(data[at : at + JOB_BYTES])
+        if len(packed) > most:
+            return None
+    packed += packer.flush()
+    return packed if len(packed) <= most else None
+
+
+@functools.cache
+def _source(module: ModuleType) -> str:
+    """Without comments and documentation: each job carries it."""
+    tree = ast.parse(inspect.getsource(module))
+    for node in ast.walk(tree):
+        if isinstance(node, ast.FunctionDef | ast.ClassDef | ast.Module) and ast.get_docstring(node):
+            node.body = node.body[1:] or [ast.Pass()]
+    return ast.unparse(tree)
+
+
+def _paths() -> list[str]:
+    """Where this program finds the user's own modules: machines that share the disk find them there, too."""
+    installed = tuple(os.path.join(root, "lib") for root in (sys.prefix, sys.base_prefix))
+    paths = (os.path.abspath(path) for path in sys.path)
+    return [path for path in paths if not path.startswith(installed) and path not in site.getsitepackages()]
+
+
+def environment() -> dict[str, str]:
+    """Variables with which a job starts on a machine that has this Python, if there is one, as with `ares submit`."""
+    found = {"ARES_PATH_PREPEND": os.path.dirname(sys.executable), "PYTHONUNBUFFERED": "1"}
+    if sys.prefix != sys.base_prefix:
+        found["VIRTUAL_ENV"] = sys.prefix
+    elif os.path.isdir(os.path.join(sys.prefix, "conda-meta")):
+        found["CONDA_PREFIX"] = sys.prefix
+    return found
+
+
+def outcome(file: IO[bytes], job: int, function: object) -> list[Any] | Exception:
+    """The results of a task's calls, or the exception that one of them raised."""
+    raised: str | None = pickle.load(file)
+    if raised is None:
+        results: list[Any] = pickle.load(file)
+        return results
+    try:
+        error = pickle.load(file)
+    except Exception:
+        error = None
+    stands = error if isinstance(error, Exception) else TaskError(raised.rstrip().rpartition("\n")[2])
+    stands.__cause__ = RemoteTraceback(f"in job {job}\n{_with_sources(raised.rstrip(), function)}")
+    return stands
+
+
+def _with_sources(trace: str, function: object) -> str:
+    """cloudpickle drops the names of files. Those of the function and of its neighbours are known here."""
+    function = function.func if isinstance(function, functools.partial) else function
+    near = [function, *getattr(function, "__globals__", {}).values()]
+    codes = [it.__code__ for it in near if type(it) is FunctionType]
+
+    def named(frame: re.Match[str]) -> str:
+        line, name = int(frame[1]), frame[2]
+        for code in codes:
+            if code.co_name == name and any(line == its for _, _, its in code.co_lines()):
+                source = linecache.getline(code.co_filename, line).strip()
+                return f'File "{code.co_filename}", line {line}, in {name}' + (source and f"\n    {source}")
+        return frame[0]
+
+    return re.sub(r'File "<dynamic-code>", line (\d+), in (.*)', named, trace)

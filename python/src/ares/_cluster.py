@@ -1,0 +1,116 @@
+"""The client of a cluster."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from . import _options, _settings
+from ._job import Job, pages
+from ._options import Options
+from ._transport import Messages, Request, Transport
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+@dataclass(frozen=True)
+class Event:
+    """A key of the cluster changed, such as `/results/17`. `value` is None if it was deleted."""
+
+    revision: int
+    key: str
+    value: Any
+
+
+class Cluster:
+    """A cluster of Ares. Threads may share it.
+
+    servers   replicas, as "a:7401,b:7401" or a list. By default ARES_SERVER, or those of `ares config`
+    token     for a secure cluster. By default ARES_TOKEN, ARES_TOKEN_FILE, or that of `ares login` or `ares gate`
+    ca        the fingerprint of a secure cluster's CA, or the file of its certificate. A token names it by itself
+    user      whom an open cluster takes you for; by default your account
+    patience  seconds for which a request goes from replica to replica before it raises `Unreachable`
+    """
+
+    def __init__(
+        self,
+        servers: str | Sequence[str] | None = None,
+        *,
+        token: str | None = None,
+        ca: str | os.PathLike[str] | None = None,
+        user: str | None = None,
+        patience: float = 60.0,
+    ) -> None:
+        self._transport = Transport(_settings.find(servers, token, ca, user), patience)
+
+    def submit(
+        self, command: Sequence[str | os.PathLike[str]], *, key: str | None = None, **options: Unpack[Options]
+    ) -> Job:
+        """Submits a command, which no shell reads. The same `key` again returns the same job, for a day."""
+        return self.job(self.request("POST", "/v1/jobs", _submission(command, options), key=key)["id"])
+
+    def preview(self, command: Sequence[str | os.PathLike[str]], **options: Unpack[Options]) -> dict[str, Any]:
+        """When and where the job would start, as `Job.why` tells it. Nothing is submitted."""
+        why: dict[str, Any] = self.request("POST", "/v1/preview", _submission(command, options))
+        return why
+
+    def job(self, id: int) -> Job:
+        """The job with this id."""
+        return Job(self._transport, id)
+
+    def jobs(
+        self,
+        *,
+        ended: bool = False,
+        user: str | None = None,
+        tenant: str | None = None,
+        name: str | None = None,
+        state: str | None = None,
+    ) -> Iterator[dict[str, Any]]:
+        """Jobs that run or wait, with `ended` also the others, each as `Job.show` returns it."""
+        query: dict[str, object] = {"ended": ended, "user": user, "tenant": tenant, "name": name, "state": state}
+        return pages(self._transport, "/v1/jobs", "jobs", query)
+
+    def nodes(self) -> Iterator[dict[str, Any]]:
+        """The machines with their GPUs, as `ares nodes -o json` prints them."""
+        return pages(self._transport, "/v1/nodes", "nodes", {})
+
+    def revision(self) -> int:
+        """The number of the cluster's newest change."""
+        return int(self.request("GET", "/v1/keys", query={"prefix": "/locks/", "limit": 1})["revision"])
+
+    def events(self, prefix: str = "", *, jobs: range | None = None, after: int | None = None) -> Iterator[Event]:
+        """Changes of the keys below `prefix`, from this call on or behind the revision `after`, without end.
+
+        None is missed or repeated, however long the connection is lost. Where the cluster no longer has them, it raises
+        `Refused` with the reason COMPACTED. `jobs`: only the keys of the jobs with these ids.
+        """
+        if jobs is not None and (not jobs or jobs.step != 1):
+            raise ValueError(f"jobs={jobs!r}: it takes ids that follow each other, at least one")
+        query = {"prefix": prefix, "jobs": f"{jobs[0]}-{jobs[-1]}" if jobs else None}
+        changes = self._changes(query, self.revision() if after is None else after)
+        return (Event(data["revision"], it["key"], it["value"]) for _, data in changes for it in data["events"])
+
+    def _changes(self, query: Mapping[str, object], after: int) -> Messages:
+        return Messages(self._transport, "/v1/events", query, str(after), endless=True)
+
+    def request(
+        self,
+        method: str,
+        path: str,
+        body: object = None,
+        *,
+        query: Mapping[str, object] | None = None,
+        key: str | None = None,
+    ) -> Any:
+        """Any request of /docs that answers with JSON: `request("PUT", "/v1/tenants/lab", {"weight": 2})`."""
+        return self._transport.json(Request(method.upper(), path, query or {}, body, key))
+
+
+def _submission(command: Sequence[str | os.PathLike[str]], options: Mapping[str, Any]) -> dict[str, Any]:
+    if isinstance(command, str):
+        raise TypeError(f'command={command!r}: it takes a list of words; for a shell write ["sh", "-c", TEXT]')
+    return _options.fields({**options, "command": command})

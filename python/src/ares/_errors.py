@@ -1,0 +1,71 @@
+"""What can go wrong."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any
+
+
+class AresError(Exception):
+    """The base of all errors of this package."""
+
+
+class Refused(AresError):
+    """The cluster refused a request: `reason` is a stable code, and `fields` has what is wrong with each field."""
+
+    def __init__(self, problem: dict[str, Any]) -> None:
+        super().__init__(problem)
+        self.status: int = problem["status"]
+        self.reason: str = problem["reason"]
+        self.detail: str = problem["detail"]
+        self.advice: str | None = problem.get("advice")
+        self.fields: dict[str, str] = {wrong["field"]: wrong["detail"] for wrong in problem.get("fields", ())}
+        self.retry_after_ms: int | None = problem.get("retry_after_ms")
+
+    def __str__(self) -> str:
+        advice = f": {self.advice}" if self.advice and not self.fields else ""
+        return f"{self.detail} [{self.reason}]{advice}"
+
+
+class Unreachable(AresError):
+    """No replica answered in time. A change may have taken effect: repeat it with its key.
+
+    `is_lasting`: waiting won't help, as when the replicas' certificates are another cluster's.
+    """
+
+    is_lasting = False
+
+
+class TooLarge(AresError):
+    """A call or a request is larger than a job may be. Nothing was submitted."""
+
+
+class JobFailed(AresError):
+    """A task ended without a result or an exception: it was killed, ran out of time or memory, or could not start.
+
+    `job` is the job as `Job.show` returns it, and `output` the end of what it printed.
+    """
+
+    def __init__(self, job: dict[str, Any], output: str) -> None:
+        super().__init__(job, output)
+        self.job = job
+        self.output = output
+
+    def __str__(self) -> str:
+        result = self.job["result"]
+        told = [f"job {self.job['id']} ended as {result['outcome']} and left no result"]
+        if result["cause"]:
+            told.append(result["cause"])
+        if result["exit"] and result["exit"]["signal"]:
+            number = result["exit"]["signal"]
+            told.append(next((it.name for it in signal.Signals if it == number), f"signal {number}"))
+        told.extend(attempt["text"] for attempt in self.job["attempts"][-1:] if attempt["text"])
+        return "; ".join(told) + (f". Its output ends with:\n{self.output.rstrip()}" if self.output else "")
+
+
+class TaskError(AresError):
+    """Stands for an exception of a task that can't be raised here: one that pickle can't carry, or `SystemExit`."""
+
+
+class RemoteTraceback(AresError):
+    """The `__cause__` of an exception that a task raised: its traceback there, as text."""

@@ -1,0 +1,294 @@
+"""Runs Python functions as jobs."""
+
+from __future__ import annotations
+
+import concurrent.futures
+import contextlib
+import functools
+import json
+import queue
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from . import _calls, _options
+from ._calls import Call
+from ._cluster import Cluster
+from ._ends import Ends
+from ._errors import AresError, JobFailed, Refused, Unreachable
+from ._job import Job
+from ._options import Options
+from ._runner import RESULT
+from ._transport import AGENT_SILENT
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+# Results that are fetched at a time.
+FETCHERS = 4
+# Bytes of a result that are held in memory before they are read; and of the output that an error shows.
+IN_MEMORY = 16 << 20
+TAIL_BYTES = 2_000
+# The executor's own fields of a submission, and those that would keep rank 0 from knowing itself.
+RESERVED = ("script", "items", "array", "rank_variables")
+
+
+class JobFuture(concurrent.futures.Future[T]):
+    """The future of a task, whose job is `job`. Unlike other futures it can be cancelled while it runs."""
+
+    def __init__(self, executor: Executor, job: Job, whole: Job, function: object, is_chunk: bool) -> None:
+        super().__init__()
+        self.job = job
+        self._executor, self._whole, self._function, self._is_chunk = executor, whole, function, is_chunk
+
+    def running(self) -> bool:
+        """Asks the cluster whether its job runs."""
+        return not self.done() and self.job.show()["state"] == "RUNNING"
+
+    def cancel(self) -> bool:
+        """Ends its job, started or not. False if the result is there already."""
+        if self.job.id in self._executor._pending:
+            if self._whole.id != self.job.id:
+                try:
+                    self._whole.cancel_tasks(self.job.id - self._whole.id - 1)
+                except Refused as refusal:
+                    if refusal.reason != "ALREADY_ENDED":
+                        raise
+                    return self.cancelled()
+            elif not self.job.cancel():
+                return self.cancelled()
+            self._drop()
+        return self.cancelled()
+
+    def _drop(self) -> None:
+        # The lock keeps a second caller until the future is cancelled; callbacks of the future may call again.
+        with self._executor._dropping:
+            if self._executor._pending.pop(self.job.id, None) and super().cancel():
+                self.set_running_or_notify_cancel()
+
+
+class Executor(concurrent.futures.Executor):
+    """Makes each call in a job of its own, with these options: `Executor(gpus=1, time_limit="30m")`.
+
+    The function and its arguments travel in the job, and the result comes from the job's machine: no shared disk is
+    needed. That machine needs the same minor version of Python, and the modules that the function imports. `python`
+    names its interpreter there; by default it is this one where the machine has it, or else `python3.N` of its PATH.
+
+    A task that raises is not tried again, unless `retries` says so. One whose machine is lost starts anew.
+    """
+
+    def __init__(
+        self, cluster: Cluster | None = None, *, python: str | None = None, **options: Unpack[Options]
+    ) -> None:
+        if taken := [name for name in RESERVED if name in options]:
+            raise ValueError(f"an Executor sets {taken[0]} by itself; Cluster.submit takes it")
+        self.cluster = cluster or Cluster()
+        self._fields = {"retries": 0, **_options.fields(options)}
+        if python is None and "image" not in options:
+            self._fields["env"] = {**_calls.environment(), **self._fields.get("env", {})}
+        self._python = python or f"python{_calls.VERSION}"
+        self._ends = Ends(self.cluster, self._on_end, self._on_break)
+        # Futures by their jobs. The thread that takes one out settles it.
+        self._pending: dict[int, JobFuture[Any]] = {}
+        self._dropping = threading.RLock()
+        self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        # Guards the rest: futures that are not done and submissions under way, and the threads that fetch.
+        self._changed = threading.Condition()
+        self._open = 0
+        self._fetchers: list[threading.Thread] = []
+        self._is_shut = False
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> JobFuture[T]:
+        """Submits `fn(*args, **kwargs)` as one job."""
+        return self._submit(fn, [[(args, kwargs)]], is_array=False, is_chunk=False)[0]
+
+    def submit_each(self, fn: Callable[..., T], /, *iterables: Iterable[Any]) -> list[JobFuture[T]]:
+        """As `map`, but returns a future for each call: one that fails does not end the others."""
+        tasks: list[list[Call]] = [[(args, {})] for args in zip(*iterables, strict=False)]
+        return self._submit(fn, tasks, is_array=True, is_chunk=False)
+
+    def map(
+        self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1
+    ) -> Iterator[T]:
+        """Submits the calls as an array, `chunksize` of them in each task, and yields their results in order.
+
+        The first exception, and the end of `timeout`, cancel the tasks that are left.
+        """
+        if chunksize < 1:
+            raise ValueError(f"chunksize={chunksize}: at least 1")
+        until = None if timeout is None else time.monotonic() + timeout
+        calls: list[Call] = [(args, {}) for args in zip(*iterables, strict=False)]
+        tasks = [calls[at : at + chunksize] for at in range(0, len(calls), chunksize)]
+        left = self._submit(fn, tasks, is_array=True, is_chunk=True)[::-1]
+
+        def results() -> Iterator[T]:
+            try:
+                while left:
+                    yield from left[-1].result(None if until is None else until - time.monotonic())
+                    left.pop()
+            finally:
+                self._cancel(left)
+
+        return results()
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        """Takes no more calls. `cancel_futures` ends all jobs, also those that run."""
+        with self._changed:
+            self._is_shut = True
+            self._count(0)
+        if cancel_futures:
+            self._cancel(list(self._pending.values()))
+        if wait:
+            with self._changed:
+                self._changed.wait_for(lambda: not self._open)
+            # They may still run callbacks of the last futures.
+            for fetcher in self._fetchers:
+                if fetcher is not threading.current_thread():
+                    fetcher.join()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Waits for all jobs. Ctrl-C cancels them."""
+        try:
+            self.shutdown(cancel_futures=isinstance(error, KeyboardInterrupt))
+        except KeyboardInterrupt:
+            self.shutdown(wait=False, cancel_futures=True)
+            raise
+
+    def _count(self, more: int) -> None:
+        with self._changed:
+            self._open += more
+            if self._is_shut and not self._open:
+                self._ends.close()
+                self._work.put(None)
+                self._changed.notify_all()
+
+    def _submit(
+        self, fn: Callable[..., object], tasks: Sequence[Sequence[Call]], *, is_array: bool, is_chunk: bool
+    ) -> list[JobFuture[Any]]:
+        with self._changed:
+            if self._is_shut:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            self._count(1)
+            while len(self._fetchers) < FETCHERS:
+                self._fetchers.append(threading.Thread(target=self._fetch, name="ares results", daemon=True))
+                self._fetchers[-1].start()
+        futures: list[JobFuture[Any]] = []
+        try:
+            fields = {"name": _name(fn), "command": ["call.py"], **self._fields}
+            room = _calls.JOB_BYTES - len(json.dumps(fields)) - 1024
+            for script, count in _calls.scripts(fn, tasks, self._python, room):
+                array = {"array": [[0, count - 1]]} if is_array else {}
+                with self._ends.submitting() as expect:
+                    whole = self.cluster.request("POST", "/v1/jobs", {**fields, **array, "script": script})["id"]
+                    ids = range(whole + 1, whole + 1 + count) if is_array else range(0)
+                    futures += [self._future(id, whole, fn, is_chunk) for id in ids or [whole]]
+                    expect(whole, ids)
+        except BaseException:
+            # The caller gets none of the futures.
+            with contextlib.suppress(AresError):
+                self._cancel(futures)
+            raise
+        finally:
+            self._count(-1)
+        return futures
+
+    def _future(self, id: int, whole: int, function: object, is_chunk: bool) -> JobFuture[Any]:
+        future: JobFuture[Any] = JobFuture(self, self.cluster.job(id), self.cluster.job(whole), function, is_chunk)
+        self._count(1)
+        future.add_done_callback(lambda _: self._count(-1))
+        self._pending[id] = future
+        return future
+
+    def _cancel(self, futures: Sequence[JobFuture[Any]]) -> None:
+        """For all that are left of their arrays: one request ends each array."""
+        wholes = {future._whole.id: future._whole for future in futures if future.job.id in self._pending}
+        try:
+            for whole in wholes.values():
+                whole.cancel()
+        finally:
+            for future in futures:
+                future._drop()
+
+    def _on_end(self, id: int, outcome: str | None) -> None:
+        self._work.put(functools.partial(self._settle, id, outcome, time.monotonic()))
+
+    def _on_break(self, error: Exception) -> None:
+        for id in list(self._pending):
+            self._work.put(functools.partial(self._fail, id, error))
+
+    def _fail(self, id: int, error: Exception) -> None:
+        if future := self._pending.pop(id, None):
+            future.set_exception(error)
+
+    def _fetch(self) -> None:
+        while work := self._work.get():
+            work()
+        self._work.put(None)
+
+    def _settle(self, id: int, outcome: str | None, since: float) -> None:
+        future = self._pending.get(id)
+        if future is None:
+            return
+        try:
+            if outcome is None:
+                if (result := self._insist(future.job.show, since)["result"]) is None:
+                    return
+                outcome = result["outcome"]
+            if outcome == "CANCELLED" and self._insist(future.job.show, since)["result"]["cause"] is None:
+                future._drop()
+                return
+            results = self._insist(functools.partial(_results, future.job, outcome, future._function), since)
+        except Exception as error:
+            results = error
+        if isinstance(results, Exception):
+            self._fail(id, results)
+        elif self._pending.pop(id, None):
+            future.set_result(results if future._is_chunk else results[0])
+
+    def _insist(self, ask: Callable[[], T], since: float) -> T:
+        """Waits for the replicas without end, and for a machine with the cluster's patience, from its job's end on."""
+        while True:
+            try:
+                return ask()
+            except Unreachable as error:
+                if error.is_lasting or (self._is_shut and not self._open):
+                    raise
+                since = time.monotonic()
+            except Refused as refusal:
+                if refusal.reason != AGENT_SILENT or time.monotonic() > since + self.cluster._transport.patience_s:
+                    raise
+                time.sleep(0.5)
+
+
+def _results(job: Job, outcome: str, function: object) -> list[Any] | Exception:
+    if outcome in ("SUCCEEDED", "FAILED"):
+        with tempfile.SpooledTemporaryFile(IN_MEMORY) as file:
+            try:
+                job.copy(RESULT, file)
+            except Refused as refusal:
+                if refusal.status != 404:
+                    raise
+            else:
+                file.seek(0)
+                left = _calls.outcome(file, job.id, function)
+                # Another process than the first one may have failed.
+                if outcome == "SUCCEEDED" or isinstance(left, Exception):
+                    return left
+    try:
+        output = "".join(job.logs(tail=TAIL_BYTES))
+    except Refused as refusal:
+        output = "" if outcome != "SUCCEEDED" else f"({refusal.detail})"
+    return JobFailed(job.show(), output)
+
+
+def _name(function: Callable[..., object]) -> str:
+    named = function.func if isinstance(function, functools.partial) else function
+    return str(getattr(named, "__name__", type(named).__name__)).strip("<>")[:32]

@@ -1,0 +1,161 @@
+"""One job of a cluster."""
+
+from __future__ import annotations
+
+import http.client
+import math
+import os
+import time
+from collections.abc import Iterator
+from pathlib import Path, PurePosixPath
+from typing import IO, Any
+from urllib.parse import quote
+
+from ._errors import Refused
+from ._transport import AGENT_ANSWERS_S, ANSWERS_S, Messages, Request, Transport
+
+# How long one request waits for a job's end: a replica that hangs is noticed after it.
+WAITS_S = 20.0
+
+
+def pages(transport: Transport, path: str, name: str, query: dict[str, object]) -> Iterator[dict[str, Any]]:
+    """The items of a list, page by page."""
+    page = None
+    while True:
+        answer = transport.json(Request("GET", path, {**query, "page": page}, answers_s=AGENT_ANSWERS_S))
+        yield from answer[name]
+        if (page := answer["next_page"]) is None:
+            return
+
+
+class Job:
+    """A job, an array or one of its tasks. `Cluster.submit` and `Cluster.job` return one."""
+
+    def __init__(self, transport: Transport, id: int) -> None:
+        self.id = id
+        self._transport = transport
+        self._path = f"/v1/jobs/{id}"
+
+    def __repr__(self) -> str:
+        return f"<ares.Job {self.id}>"
+
+    def _get(self, path: str = "") -> dict[str, Any]:
+        answer: dict[str, Any] = self._transport.json(Request("GET", self._path + path))
+        return answer
+
+    def show(self) -> dict[str, Any]:
+        """The job as it is now, as `ares show -o json` prints it: `state`, `result`, `attempts` and more."""
+        return self._get()
+
+    def why(self) -> dict[str, Any]:
+        """Why it waits (`reason`), when it starts (`latest`), and what would start it sooner (`changes`)."""
+        return self._get("/why")
+
+    def wait(self, timeout: float | None = None) -> dict[str, Any]:
+        """The job once it has ended, however it did. Raises `TimeoutError` after `timeout` seconds."""
+        until = time.monotonic() + (math.inf if timeout is None else timeout)
+        job = self.show()
+        while job["result"] is None:
+            left_s = until - time.monotonic()
+            if left_s <= 0:
+                raise TimeoutError(f"job {self.id} is {job['state']} after {timeout} s")
+            wait_s = min(left_s, WAITS_S)
+            request = Request("GET", self._path, {"wait_ms": math.ceil(wait_s * 1000)}, answers_s=wait_s + ANSWERS_S)
+            job = self._transport.json(request, left_s)
+        return job
+
+    def task(self, index: int) -> Job:
+        """The task of this array that has the index."""
+        return Job(self._transport, self._get(f"/tasks/{index}")["id"])
+
+    def cancel(self) -> bool:
+        """Ends the job. False if it had ended before."""
+        try:
+            self._steer("cancel")
+        except Refused as refusal:
+            if refusal.reason != "ALREADY_ENDED":
+                raise
+            return False
+        return True
+
+    def cancel_tasks(self, first: int, last: int | None = None) -> None:
+        """Ends the tasks of this array from index `first` to `last`, started or not."""
+        self._steer("cancel-tasks", {"indexes": [[first, first if last is None else last]]})
+
+    def hold(self) -> None:
+        """Keeps it from starting."""
+        self._steer("hold")
+
+    def release(self) -> None:
+        """Ends a hold."""
+        self._steer("release")
+
+    def requeue(self) -> None:
+        """Ends its attempt, and puts it back into the queue."""
+        self._steer("requeue")
+
+    def _steer(self, how: str, body: object = None) -> None:
+        self._transport.json(Request("POST", f"{self._path}/{how}", body=body))
+
+    def logs(
+        self, *, follow: bool = False, rank: int = 0, attempt: int | None = None, tail: int | None = None
+    ) -> Iterator[str]:
+        """The lines that one process printed in the newest attempt, each with its line break.
+
+        With `follow` it waits for the start, and goes on through later attempts until the job has ended. `tail`: only
+        so many of the last bytes.
+        """
+        query = {"follow": follow, "rank": rank, "attempt": attempt, "tail": tail}
+        begun: list[str] = []
+        for name, data in Messages(self._transport, f"{self._path}/logs", query, "", endless=follow):
+            if name == "refused":
+                raise Refused(data)
+            if begun and (name == "end" or data["attempt"] != attempt):
+                yield "".join(begun)
+                begun = []
+            if name == "end":
+                return
+            attempt = data["attempt"]
+            *lines, rest = data["text"].split("\n")
+            for line in lines:
+                yield "".join([*begun, line, "\n"])
+                begun = []
+            begun += [rest] if rest else []
+
+    def files(self, *, rank: int = 0, attempt: int | None = None) -> list[dict[str, Any]]:
+        """The files that it left in its fresh directory, each with `path`, `size` and `modified`."""
+        return list(pages(self._transport, f"{self._path}/files", "files", {"rank": rank, "attempt": attempt}))
+
+    def fetch(self, path: str, to: str | os.PathLike[str] = ".", *, rank: int = 0, attempt: int | None = None) -> Path:
+        """Copies one of these files to a file, which it replaces, or into a directory. Returns the copy's path."""
+        target = Path(to, PurePosixPath(path).name) if os.path.isdir(to) else Path(to)
+        part = target.with_name(f".{target.name}.{os.getpid()}.part")
+        try:
+            with part.open("wb") as into:
+                self.copy(path, into, rank=rank, attempt=attempt)
+            part.replace(target)
+        finally:
+            part.unlink(missing_ok=True)
+        return target
+
+    def copy(self, path: str, into: IO[bytes], *, rank: int = 0, attempt: int | None = None) -> None:
+        """Writes one of these files into an open file that can seek, such as an `io.BytesIO`."""
+        start = into.tell()
+
+        def take(response: http.client.HTTPResponse) -> OSError | None:
+            into.seek(start)
+            while data := response.read(1 << 20):
+                try:
+                    into.write(data)
+                except OSError as error:
+                    # A full disk is no fault of the replica.
+                    return error
+            if response.length:
+                raise http.client.IncompleteRead(b"", response.length)
+            into.truncate()
+            return None
+
+        query = {"rank": rank, "attempt": attempt}
+        request = Request("GET", f"{self._path}/files/{quote(path, safe='')}", query, answers_s=AGENT_ANSWERS_S)
+        if error := self._transport.read(request, take):
+            raise error

@@ -1,0 +1,139 @@
+"""What a job asks for, and how that becomes a submission."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Any, TypedDict
+
+DURATIONS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
+SIZES_MIB = {"m": 1, "g": 1 << 10, "t": 1 << 20}
+NUMBER = r"\d+(?:\.\d+)?"
+
+
+class Options(TypedDict, total=False):
+    """What a job can ask for. What is left out has the default of `ares submit`.
+
+        gpus=2            GPUs in all; gpu_types=["h100", "a100"] names acceptable types, the best first
+        cores=8           for each process
+        mem="16GiB"       for each process, which fails if it needs more
+        time_limit="30m"  or "1h30m", seconds, or a timedelta
+        env={"A": "b"}    its variables: it gets none of yours
+        directory="/d"    where it starts, on its machine; by default in a fresh directory
+        name, tenant, priority_class, retries, image, labels, hold
+        begin, deadline   a datetime; without a zone it is local time
+
+    The others are the fields of a submission, which /docs of each replica describes.
+    """
+
+    time_limit: str | float | timedelta
+    cores: int
+    mem: str
+    name: str
+    tenant: str
+    priority: int
+    priority_class: str
+    nice: int
+    gpus: int
+    nodes: int
+    ranks_per_node: int
+    gpus_per_rank: int
+    gpu_types: Sequence[str]
+    mix_types: bool
+    cores_per_rank: int
+    mem_mib_per_rank: int
+    min_bandwidth_mbps: int
+    topology: str
+    constraint: str
+    nodelist: Sequence[str]
+    exclude: Sequence[str]
+    devices: Mapping[str, int]
+    limit_ms: int
+    lease_ttl_ms: int
+    kill_grace_ms: int
+    checkpoint_signal: int
+    retries: int
+    retry_initial_ms: int
+    retry_max_ms: int
+    retry_on: Sequence[int]
+    hold: bool
+    begin: str | datetime
+    deadline: str | datetime
+    after: Sequence[Mapping[str, str | int]]
+    reservation: str
+    array: range | Sequence[tuple[int, int]]
+    array_limit: int
+    items: Sequence[object]
+    labels: Mapping[str, str]
+    env: Mapping[str, str]
+    script: str
+    directory: str | os.PathLike[str]
+    stdout: str | os.PathLike[str]
+    stderr: str | os.PathLike[str]
+    image: str
+    mounts: Sequence[Mapping[str, str | bool]]
+    workdir: str
+    container_env: Mapping[str, str]
+    gpu_ids: str
+    rank_variables: bool
+    warning: Mapping[str, int]
+
+
+def fields(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options as JSON. The cluster judges them."""
+    found = {name: value for name, value in options.items() if value is not None}
+    if isinstance(indexes := found.get("array"), range):
+        if not indexes:
+            raise ValueError(f"array={indexes!r}: it takes at least one index")
+        found["array"] = [(indexes[0], indexes[-1])] if indexes.step == 1 else [(it, it) for it in sorted(indexes)]
+    for name, (field, read) in SHORT.items():
+        if name in found:
+            if field in found:
+                raise ValueError(f"{name} beside {field}: name either")
+            found[field] = read(found.pop(name))
+    for name in ("directory", "stdout", "stderr"):
+        if name in found:
+            found[name] = os.path.abspath(found[name])
+    return {name: _plain(value) for name, value in found.items()}
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, datetime):
+        return value.astimezone().isoformat()
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, Mapping):
+        return {name: _plain(inner) for name, inner in value.items()}
+    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
+        return [_plain(inner) for inner in value]
+    return value
+
+
+def _ms(duration: str | float | timedelta) -> int:
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    if not isinstance(duration, str):
+        # Rounded up, since 0 is no limit at all.
+        return math.ceil(duration * 1000)
+    part = rf"\s*({NUMBER})\s*(ms|[dhms])\s*"
+    if not re.fullmatch(f"(?:{part})+", duration):
+        raise ValueError(f"time_limit={duration!r}: it takes a duration with units, such as 90s, 30m, 1h30m or 2d")
+    return math.ceil(sum(float(number) * DURATIONS_MS[unit] for number, unit in re.findall(part, duration)))
+
+
+def _mib(size: object) -> int:
+    found = re.fullmatch(rf"\s*({NUMBER})\s*([mgt])(?:i?b)?\s*", str(size).lower())
+    if not found:
+        raise ValueError(f"mem={size!r}: it takes a size with a unit, such as 500MiB or 16GiB")
+    return math.ceil(float(found[1]) * SIZES_MIB[found[2]])
+
+
+# Options with the names of `ares submit`: the field of each, and how its value is read.
+SHORT: dict[str, tuple[str, Any]] = {
+    "time_limit": ("limit_ms", _ms),
+    "cores": ("cores_per_rank", _plain),
+    "mem": ("mem_mib_per_rank", _mib),
+}

@@ -1,0 +1,136 @@
+"""Finds the cluster and the caller's token in the places where the command `ares` looks."""
+
+from __future__ import annotations
+
+import getpass
+import os
+import re
+import socket
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from ._errors import AresError
+
+PORT = 7401
+GATE = "/run/ares/gate"
+# A token or a pass begins with the fingerprint of its cluster's CA.
+TOKEN = re.compile(r"ares-[tp]-([0-9a-f]{32})[!-~]+")
+FINGERPRINT = re.compile(r"[0-9a-f]{32}")
+
+
+@dataclass(frozen=True)
+class Settings:
+    servers: tuple[tuple[str, int], ...]
+    # A fingerprint, or the file of a certificate; None in an open cluster.
+    ca: str | Path | None
+    # Asked for each request: passes are renewed.
+    token: Callable[[], str | None]
+    user: str
+    cluster_id: str
+
+
+def find(
+    servers: str | Sequence[str] | None, token: str | None, ca: str | os.PathLike[str] | None, user: str | None
+) -> Settings:
+    """What is not given comes from the variables, then from the files of `ares config` and `ares login`."""
+    named = servers or os.environ.get("ARES_SERVER") or _configured("server") or _of_gate()[0] or "127.0.0.1"
+    addresses = tuple(_address(text) for text in (named.split(",") if isinstance(named, str) else named))
+    if ca is None and token is None:
+        ca = os.environ.get("ARES_CA", _configured("ca"))
+    trusted = (ca if isinstance(ca, str) and FINGERPRINT.fullmatch(ca) else Path(ca)) if ca else None
+
+    def proof() -> str | None:
+        found = token if token is not None else _given()
+        if found is None:
+            found = _meant(_login(), addresses, trusted) or _meant(_of_gate(), addresses, trusted)
+        return found.strip() if found else None
+
+    if first := proof():
+        of_token = _fingerprint(first)
+        if isinstance(trusted, str) and trusted != of_token:
+            raise AresError(f"the access token is of the cluster with the CA {of_token}, and ARES_CA is {trusted}")
+        trusted = trusted or of_token
+    if trusted is None and "https://" in str(named):
+        raise AresError("https:// takes a token or a CA: type ares login, or set ARES_TOKEN")
+    # Without TLS no token is sent, also if one appears later.
+    shown = proof if trusted else lambda: None
+    cluster_id = "" if servers else os.environ.get("ARES_CLUSTER", "")
+    return Settings(addresses, trusted, shown, user or _account(), cluster_id)
+
+
+def _account() -> str:
+    try:
+        return os.environ.get("USER") or getpass.getuser()
+    except (KeyError, OSError):
+        return ""
+
+
+def _address(text: str) -> tuple[str, int]:
+    found = re.fullmatch(r"(?:https?://)?(?:\[([^]]+)\]|([^:/\s]+))(?::(\d{1,5}))?/?", text.strip())
+    if not found or int(found[3] or PORT) > 65_535:
+        raise AresError(f"{text!r} is no address of a replica: write host:port")
+    return found[1] or found[2], int(found[3] or PORT)
+
+
+def _fingerprint(token: str) -> str:
+    found = TOKEN.fullmatch(token)
+    if not found:
+        # The text may be a secret.
+        raise AresError("this is no access token: one begins with ares-t-, and ares token create makes it")
+    return found[1]
+
+
+def _given() -> str | None:
+    """An empty ARES_TOKEN says that there is none."""
+    if "ARES_TOKEN" in os.environ:
+        return os.environ["ARES_TOKEN"]
+    path = os.environ.get("ARES_TOKEN_FILE")
+    try:
+        return Path(path).read_text(encoding="utf-8") if path else None
+    except OSError as error:
+        raise AresError(f"ARES_TOKEN_FILE can't be read: {error}") from error
+
+
+def _meant(kept: tuple[str, str], servers: Sequence[tuple[str, int]], ca: str | Path | None) -> str | None:
+    """A kept token is shown to its own cluster alone."""
+    theirs, token = kept
+    found = TOKEN.fullmatch(token)
+    if not found:
+        return None
+    is_meant = ca == found[1] if isinstance(ca, str) else any(_address(it) in servers for it in theirs.split(","))
+    return token if is_meant else None
+
+
+def _own_file(name: str) -> str:
+    home = os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config")
+    try:
+        return Path(home, "ares", name).read_text(encoding="utf-8")
+    except (FileNotFoundError, NotADirectoryError):
+        return ""
+
+
+def _configured(key: str) -> str | None:
+    found = re.search(rf"""^\s*{key}\s*=\s*["']([^"'\n]*)["']""", _own_file("config.toml"), re.MULTILINE)
+    return found[1] if found else None
+
+
+def _login() -> tuple[str, str]:
+    servers, _, token = _own_file("login").strip().partition(" ")
+    return servers, token
+
+
+def _of_gate() -> tuple[str, str]:
+    """The replicas that this machine's `ares gate` names, and its pass for this account."""
+    path = os.environ.get("ARES_GATE") or GATE
+    if not os.path.exists(path):
+        return "", ""
+    try:
+        with socket.socket(socket.AF_UNIX) as gate:
+            gate.settimeout(15)
+            gate.connect(path)
+            with gate.makefile(encoding="utf-8") as answer:
+                servers, _, token = answer.read().strip().partition(" ")
+    except OSError as error:
+        raise AresError(f"ares gate does not answer at {path}: {error}") from error
+    return servers, token

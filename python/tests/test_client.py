@@ -1,0 +1,110 @@
+"""Commands as jobs, with `Cluster`."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+from datetime import datetime, timedelta, timezone
+from pathlib import Path
+
+import clusters
+import pytest
+from clusters import SOON, Site
+
+from ares import AresError, Cluster, Executor, Options, Refused, TooLarge, Unreachable, _options
+
+
+def test_a_job_is_submitted_followed_and_fetched(cluster: Cluster, tmp_path: Path) -> None:
+    command = ["sh", "-c", r"echo $WORD; printf 'gr\303'; sleep 0.2; printf '\274n\nend'; mkdir d; echo 7 >'d/a b'"]
+    job = cluster.submit(command, env={"WORD": "one"}, gpus=1, time_limit="1h30m", hold=True, key="nächtlich")
+    assert (
+        cluster.submit(command, env={"WORD": "one"}, gpus=1, time_limit=5400, hold=True, key="nächtlich").id == job.id
+    )
+    assert job.why()["code"] == "HELD"
+    assert job.id in [it["id"] for it in cluster.jobs(state="PENDING")]
+    with pytest.raises(TimeoutError, match="is PENDING"):
+        job.wait(0.01)
+    job.release()
+    assert list(job.logs(follow=True)) == ["one\n", "grün\n", "end"]
+    assert job.wait(SOON)["result"]["outcome"] == "SUCCEEDED"
+    assert list(job.logs(tail=2)) == ["nd"]
+    assert [(it["path"], it["size"]) for it in job.files()] == [("d/a b", 2)]
+    assert job.fetch("d/a b", tmp_path).read_text() == "7\n"
+    with pytest.raises(Refused, match="there is no other"):
+        job.fetch("other", tmp_path)
+    assert [it.name for it in tmp_path.iterdir()] == ["a b"]
+    assert not job.cancel()
+
+
+def test_events_of_some_jobs_go_on_while_replicas_die(site: Site, cluster: Cluster) -> None:
+    jobs = [cluster.submit(["true"], hold=True) for _ in range(6)]
+    events = cluster.events("/results/", jobs=range(jobs[1].id, jobs[5].id + 1))
+    seen = []
+    jobs[0].cancel()
+    for job, replica in zip(jobs[1:], ["r0", "r1", "r2", None, None], strict=True):
+        if replica:
+            site.kill(replica)
+        job.cancel()
+        seen += [event.key for event in itertools.islice(events, 1)]
+        if replica:
+            site.restart(replica)
+    assert seen == [f"/results/{job.id}" for job in jobs[1:]]
+
+
+def test_a_refusal_names_field_value_and_limit(cluster: Cluster) -> None:
+    with pytest.raises(Refused, match="5000 is above the limit of 4096") as refused:
+        cluster.submit(["true"], nodes=5000)
+    assert (refused.value.status, list(refused.value.fields)) == (400, ["nodes"])
+    with pytest.raises(TooLarge, match="at most 4194304"):
+        cluster.submit(["echo", "x" * 10_000_000])
+    with pytest.raises(TypeError, match="a list of words"):
+        cluster.submit("python3 train.py")
+
+
+def test_options_are_the_fields_of_a_submission(cluster: Cluster) -> None:
+    fields = cluster.request("GET", "/openapi.json")["components"]["schemas"]["Submission"]["properties"]
+    assert set(Options.__annotations__) - set(_options.SHORT) == set(fields) - {"command"}
+
+
+def test_options_are_read_as_people_write_them() -> None:
+    begin = datetime(2030, 1, 2, 3, tzinfo=timezone.utc)
+    read = _options.fields({"time_limit": timedelta(hours=1), "mem": "1.5G", "array": range(10), "begin": begin})
+    assert datetime.fromisoformat(read.pop("begin")) == begin
+    assert read == {"limit_ms": 3_600_000, "mem_mib_per_rank": 1536, "array": [[0, 9]]}
+    for name, value in [("time_limit", "30"), ("time_limit", "1:30"), ("mem", 16), ("array", range(0))]:
+        with pytest.raises(ValueError, match=f"^{name}=.*it takes"):
+            _options.fields({name: value})
+
+
+def test_a_dead_address_is_passed_over_or_named(site: Site) -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        dead = f"127.0.0.1:{closed.getsockname()[1]}"
+        assert [it["name"] for it in Cluster([dead, *site.servers], patience=SOON).nodes()] == ["gpus"]
+        with pytest.raises(Unreachable, match=f"{dead}: .*refused.*key='python-"):
+            Cluster(dead, patience=0.1).submit(["true"])
+    with pytest.raises(AresError, match="write host:port"):
+        Cluster("a b")
+
+
+def test_a_secure_cluster_is_known_by_its_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with clusters.site(tmp_path, 1, "--secure") as site:
+        own = site.ares("token", "create", "--name", "notebook", "--expires", "1h")
+        monkeypatch.setenv("ARES_SERVER", site.servers[0])
+        monkeypatch.setenv("ARES_TOKEN", own)
+        with Executor(Cluster(patience=SOON)) as pool:
+            future = pool.submit(pow, 2, 10)
+            assert future.result(SOON) == 1024
+
+        alice = site.ares("token", "create", "--user", "alice", "--name", "alice", "--expires", "1h")
+        with pytest.raises(Refused, match="NOT_OWNER"):
+            Cluster(token=alice).job(future.job.id).files()
+        # The token is not shown to a cluster with another CA.
+        with pytest.raises(Unreachable, match="not of the cluster with the CA 0000"):
+            Cluster(token="ares-t-" + "0" * 64).revision()
+
+        monkeypatch.delenv("ARES_TOKEN")
+        monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+        (tmp_path / "ares").mkdir()
+        (tmp_path / "ares/login").write_text(f"{site.servers[0]} {alice}\n")
+        assert Cluster().submit(["true"], hold=True).show()["user"] == "alice"
