@@ -115,6 +115,8 @@ fn operators_set_what_the_commands_show() {
         let told = refused(&cluster, request, &body, 400);
         assert!(told.starts_with(wanted), "{request}: {told}");
     }
+    let long = format!("Idempotency-Key: {}\r\n", "k".repeat(201));
+    assert!(ask_with(&cluster, "PUT /v1/policy", &long, "{}", 400).contains("201 characters; at most 200"));
     for thing in ["reservations/care", "priorities/high", "tenants/lab"] {
         ask(&cluster, &format!("DELETE /v1/{thing}"), "", 204);
         ask(&cluster, &format!("GET /v1/{thing}"), "", 404);
@@ -125,6 +127,8 @@ fn operators_set_what_the_commands_show() {
     ask(&cluster, "POST /v1/nodes/cores/resume", "", 204);
     assert_eq!(get(&cluster, "/v1/nodes/cores")["state"], "READY");
     assert_eq!(get(&cluster, "/version")["version"], env!("CARGO_PKG_VERSION"));
+    // A single replica hears no other, however long it is idle: /readyz and an alert go by this figure.
+    assert!(ask(&cluster, "GET /metrics", "", 200).contains("\nares_raft_quorum_silent_seconds 0\n"));
     assert!(ask(&cluster, "GET /docs", "", 200).contains("PUT /v1/tenants/{name}"));
     assert!(ask_with(&cluster, "GET /v1/jobs", "Ares-Cluster: 00\r\n", "", 409).contains("CLUSTER_MISMATCH"));
 }

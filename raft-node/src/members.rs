@@ -91,7 +91,11 @@ impl Replica {
             disk_full: self.disk_full(),
             digest: *self.shared().digest().borrow(),
             members: members_of(&metrics),
-            quorum_silent_ms: metrics.last_quorum_acked.map(|acked| acked.elapsed().as_millis() as u64),
+            quorum_silent_ms: metrics.last_quorum_acked.map(|acked| {
+                // The only voter is its own quorum, and asks no other replica.
+                let is_alone = metrics.membership_config.voter_ids().eq([metrics.id]);
+                if is_alone { 0 } else { acked.elapsed().as_millis() as u64 }
+            }),
         }
     }
 

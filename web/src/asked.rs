@@ -89,6 +89,19 @@ pub(crate) fn parameters(operation: &'static Value, path: &[(String, String)], q
     if faults.is_empty() { Ok(Value::Object(found)) } else { Err(Problem::of_fields(faults)) }
 }
 
+/// Compares the headers that the operation describes with their schemas.
+pub(crate) fn check_headers(operation: &'static Value, headers: &HeaderMap) -> Result<(), Problem> {
+    let mut faults = Vec::new();
+    for parameter in operation["parameters"].as_array().into_iter().flatten().map(resolved) {
+        let name = parameter["name"].as_str().unwrap_or_default();
+        if let Some(said) = headers.get(name).filter(|_| parameter["in"] == "header") {
+            let text = Value::from(String::from_utf8_lossy(said.as_bytes()).into_owned());
+            schema::check(&text, &parameter["schema"], name, &mut faults);
+        }
+    }
+    if faults.is_empty() { Ok(()) } else { Err(Problem::of_fields(faults)) }
+}
+
 /// The text in the type that the schema wants, if it is of that type.
 fn typed(schema: &Value, text: String) -> Value {
     let typed = match schema["type"].as_str() {

@@ -114,6 +114,7 @@ async fn answered(inside: Inside, house: House, request: Request<Body>) -> Resul
     guard::check_change(&*house.host, &parts)?;
     let Found { route, operation, path } = find(&parts.method, parts.uri.path())?;
     let parameters = asked::parameters(operation, &path, parts.uri.query().unwrap_or_default())?;
+    asked::check_headers(operation, &parts.headers)?;
     let body = asked::body(operation, &parts.headers, body).await?;
     let met = parts.extensions.get::<Met>();
     let stated = || parts.headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()));
