@@ -244,7 +244,9 @@ fn directories(cluster: &Cluster) {
     run(command).refused(5, &[&second.id, "give another directory"]);
 
     server("new", &["--bootstrap", "--listen", &cluster.servers[0]]).refused(1, &["another process has the port"]);
-    server("new", &["--bootstrap", "--listen", "0.0.0.0:0"]).refused(1, &["beyond loopback", "--insecure"]);
+    let mut command = ares(&["server", "--listen", "0.0.0.0:0"]);
+    command.arg("--dir").arg(second.path("r0"));
+    run(command).refused(1, &["beyond loopback", "--insecure", "ares cluster secure"]);
     server("new", &["--bootstrap", "--listen", "nonsense"]).refused(2, &["\"nonsense\" is no address"]);
 }
 

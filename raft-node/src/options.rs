@@ -145,3 +145,12 @@ pub(crate) fn group(addr: &str, cluster: &str, token: &Secret, tls: Option<Tls>)
     let identity = proto::Identity::new(cluster, token.expose()).map_err(failed)?.trusting(tls);
     Ok(proto::Client::new(vec![addr.to_owned()], identity))
 }
+
+/// Why a replica without a key does not listen beyond loopback.
+pub(crate) fn unencrypted(joins: bool) -> String {
+    let way = match joins {
+        true => "a secure cluster takes a replica by ares invite --replica",
+        false => "or start it on loopback, and type ares cluster secure first",
+    };
+    format!("it is beyond loopback, and nothing on it is encrypted: pass --insecure to allow it; {way}")
+}

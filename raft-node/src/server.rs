@@ -16,6 +16,7 @@ use crate::address::Port;
 use crate::api::{self, Api, Served};
 use crate::identity::{ClusterId, Home, Identity, IdentityError};
 use crate::leader::{self, Board};
+use crate::options::unencrypted;
 use crate::people;
 use crate::raft::acquaintance;
 use crate::renewal;
@@ -54,13 +55,16 @@ pub struct Running {
 }
 
 /// Starts the replica and its API. Returns once calls are answered, which may be before there is a leader.
-pub async fn start(options: Options) -> Result<Running, ServerError> {
+pub async fn start(mut options: Options) -> Result<Running, ServerError> {
     let last = last_addresses(&options.dir)?.or_else(|| noted_addresses(&options.dir));
     renewal::settle(&options.dir).map_err(|error| ServerError::file(&options.dir, &error))?;
     let (api_last, peer_last) = last.as_ref().map(Addresses::both).unzip();
     let advertise = options.advertise.as_ref();
     let api_place = Place::find(options.listen.as_ref(), advertise, api_last, DEFAULT_LISTEN);
     let peer_place = Place::find(options.peer_listen.as_ref(), advertise, peer_last, DEFAULT_PEER_LISTEN);
+    if options.mode == Mode::Bootstrap && !options.insecure && !options.secure {
+        options.secure = is_beyond_loopback(&api_place.listen).await || is_beyond_loopback(&peer_place.listen).await;
+    }
     let bound = bind(&api_place.listen, &options).await;
     let (listener, listen_api) = bound.map_err(|error| unless_in_use(&options.dir, error))?;
     let api_addr = api_place.reached(&listen_api);
@@ -182,6 +186,11 @@ impl Running {
     }
 }
 
+/// An address that leads nowhere is refused when it is bound.
+async fn is_beyond_loopback(addr: &str) -> bool {
+    names::to_listen(addr, false).await.is_ok_and(|socket| !socket.ip().is_loopback())
+}
+
 async fn bind(addr: &str, options: &Options) -> Result<(TcpListener, String), ServerError> {
     let refused = |what: String| ServerError::Listen { addr: addr.to_owned(), what };
     let is_secure = options.is_secure();
@@ -189,8 +198,7 @@ async fn bind(addr: &str, options: &Options) -> Result<(TcpListener, String), Se
     let socket = socket.map_err(|error| refused(error.to_string()))?;
     if !socket.ip().is_loopback() && !is_secure {
         if !options.insecure {
-            let what = "it is beyond loopback, and nothing on it is encrypted: pass --insecure to allow it";
-            return Err(refused(what.to_owned()));
+            return Err(refused(unencrypted(matches!(options.mode, Mode::Join(_)))));
         }
         tracing::warn!(%socket, "clients and agents talk in the clear on an address beyond loopback");
     }

@@ -13,7 +13,7 @@ use crate::assemble::Rest;
 use crate::assemble::{Given, assemble};
 use crate::identity::{ClusterId, Home, Identity, IdentityError, Stage};
 use crate::keys::{self, Keys};
-use crate::options::{Mode, Options, StartError, group, internal};
+use crate::options::{Mode, Options, StartError, group, internal, unencrypted};
 use crate::raft::acquaintance;
 use crate::replica::{Parts, Peer, Replica};
 use crate::runtime::RuntimeGuard;
@@ -134,9 +134,7 @@ async fn listen(options: &mut Options) -> Result<(TcpListener, Peer), StartError
         names::to_listen(&wanted, options.insecure || options.secure).await.map_err(|err| refused(err.to_string()))?;
     if !addr.ip().is_loopback() && !options.secure {
         if !options.insecure {
-            return Err(refused(
-                "it is not loopback's, and nothing on it is encrypted: pass --insecure to allow it".to_owned(),
-            ));
+            return Err(refused(unencrypted(matches!(options.mode, Mode::Join { .. }))));
         }
         tracing::warn!(%addr, "replicas talk in the clear on an address that is not loopback's");
     }

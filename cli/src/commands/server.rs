@@ -27,7 +27,7 @@ pub struct Args {
     /// A file with these options as keys; options and variables go before it [default: /etc/ares/server.toml, unless --dir is given]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Found a new cluster; refused when the directory belongs to one
+    /// Found a new cluster, a secure one if it listens beyond loopback; refused when the directory belongs to one
     #[arg(long, conflicts_with = "join")]
     bootstrap: bool,
     /// Join the cluster of these replicas, host:port
@@ -45,10 +45,10 @@ pub struct Args {
     /// Host under which others reach this replica [default: the host of --listen]
     #[arg(long, value_name = "HOST")]
     advertise: Option<String>,
-    /// Found a cluster with a CA of its own: machines talk over TLS, and ares invite adds more of them
+    /// Found a secure cluster also on loopback: it knows its users, machines talk over TLS, and ares invite adds more of them
     #[arg(long, requires = "bootstrap", conflicts_with = "insecure")]
     secure: bool,
-    /// Listen beyond loopback without TLS
+    /// Listen beyond loopback without TLS, in an open cluster
     #[arg(long)]
     insecure: bool,
     /// Start from a directory that was copied, or put back from a copy, without waiting for every other replica: what was acknowledged

@@ -22,7 +22,7 @@ pub struct Options {
     pub advertise: Option<String>,
     /// Allows unencrypted traffic on addresses beyond loopback.
     pub insecure: bool,
-    /// Founds a cluster with a CA of its own, whose machines talk over TLS.
+    /// Founds a cluster with a CA of its own, whose machines talk over TLS. Beyond loopback only `insecure` founds another.
     pub secure: bool,
     /// To join a secure cluster: its CA.
     pub ca: Option<Ca>,
