@@ -7,6 +7,7 @@ use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim;
 use jepsen_style_tests::sim::setup::Setup;
 use jepsen_style_tests::sim::shrink::Corpus;
+use jepsen_style_tests::sim::sometimes::{KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED};
 
 const SEEDS: [u64; 2] = [1, 17];
 
@@ -47,4 +48,22 @@ fn what_was_found_once_is_not_found_again() {
         let report = corpus.run(false);
         assert_eq!(report.failure, None, "{}\n{}", path.display(), report.tail);
     }
+}
+
+#[test]
+fn a_secure_cluster_keeps_roles_and_keys_through_its_faults() {
+    let kinds = ["crash_leader", "troubled_gpu", "change_role", "lose_key", "old_disk", "rotate"].map(str::to_owned);
+    let mut missing = vec![ROLE_GAINED, ROLE_LOST, NAME_KEPT, NAME_FREED, KEY_REFUSED, ROTATED];
+    let mut idle = kinds.to_vec();
+    for seed in 1..=10 {
+        let setup = Setup { jobs: 60, ..Setup::of(seed, Some(60)) };
+        let report = sim::run(&setup, &sim::faults_of(&setup, &kinds), false);
+        assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
+        missing.retain(|what| !report.sometimes.0.contains_key(*what));
+        idle.retain(|kind| !report.took.contains_key(kind.as_str()));
+        if missing.is_empty() && idle.is_empty() {
+            return;
+        }
+    }
+    panic!("never reached: {missing:?}; without effect: {idle:?}");
 }

@@ -74,6 +74,12 @@ pub enum Verb {
     Links { gpu: u32, down: u32 },
     /// It leaves the NVLink fabric.
     Fabric { gpu: u32 },
+    /// The driver asks for a reset of it, or for a reboot.
+    Asks {
+        gpu: u32,
+        #[serde(default)]
+        reboot: bool,
+    },
     /// Memory is in use on it, and a process if one is named.
     Dirty { gpu: u32, mib: u64, pid: Option<u32> },
     /// It is busy for this part of the time, with so much of its memory in use by its job.
@@ -231,6 +237,7 @@ impl Verb {
             | Verb::Slow { gpu, .. }
             | Verb::Links { gpu, .. }
             | Verb::Fabric { gpu }
+            | Verb::Asks { gpu, .. }
             | Verb::Dirty { gpu, .. }
             | Verb::Load { gpu, .. }
             | Verb::Weak { gpu }
@@ -252,6 +259,9 @@ impl Sick {
             }
             Verb::Links { down, .. } => self.links_down = *down,
             Verb::Fabric { .. } => self.vitals.off_fabric = true,
+            Verb::Asks { reboot, .. } => {
+                self.vitals.asks = Some(if *reboot { xid::Step::Reboot } else { xid::Step::Reset });
+            }
             Verb::Dirty { mib, pid, .. } => {
                 self.occupancy =
                     Occupancy { used_mib: Some(*mib), pids: pid.iter().copied().collect(), ..Occupancy::default() };

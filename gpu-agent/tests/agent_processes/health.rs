@@ -72,6 +72,7 @@ async fn a_gpu_with_a_passing_trouble_comes_back_by_itself() {
         (r#"{"do":"links","gpu":4,"down":2}"#, "NVLINK_DOWN"),
         (r#"{"do":"remap","gpu":4}"#, "REMAP_PENDING"),
         (r#"{"do":"fabric","gpu":4}"#, "NO_FABRIC"),
+        (r#"{"do":"asks","gpu":4,"reboot":true}"#, "DRIVER_ASKS"),
     ] {
         say(&site, trouble);
         let fact = told(&leader, 4, "DRAIN_WHEN_IDLE").await;
@@ -79,6 +80,12 @@ async fn a_gpu_with_a_passing_trouble_comes_back_by_itself() {
         say(&site, r#"{"do":"reset","gpu":4}"#);
         told(&leader, 4, "OK").await;
     }
+    say(&site, r#"{"do":"hang","on":true}"#);
+    assert!(told(&leader, 4, "DRAIN_WHEN_IDLE").await.reason.starts_with("DRIVER_HANGS"));
+    say(&site, r#"{"do":"hang","on":false}"#);
+    told(&leader, 4, "OK").await;
+    say(&site, r#"{"do":"slow","gpu":4,"by":"heat"}"#);
+    assert!(told(&leader, 4, "DRAIN_WHEN_IDLE").await.reason.starts_with("SLOWED: heat"));
 }
 
 async fn a_gpu_on_which_something_is_left_takes_no_job() {

@@ -296,7 +296,7 @@ impl World {
             instance: Default::default(),
             has_other_name: false,
         };
-        self.agent_call(agent, Rpc::Register(Box::new(request)));
+        self.agent_call(agent, Rpc::Register(Box::new(request), self.secure.key_of(agent)));
     }
 
     fn agent_call(&mut self, agent: usize, rpc: Rpc) {
@@ -312,12 +312,12 @@ impl World {
             return;
         }
         let event = match (&**rpc, answer) {
-            (Rpc::Register(_), Some(Answer::Registered(reply))) if reply.node_id == 0 => {
+            (Rpc::Register(..), Some(Answer::Registered(reply))) if reply.node_id == 0 => {
                 self.sometimes.hit("a registration was overtaken by another");
                 Told::Overtaken { epoch: reply.epoch }
             }
-            (Rpc::Register(_), Some(Answer::Registered(reply))) => Told::Registered(reply),
-            (Rpc::Register(_), _) => Told::RegisterFailed,
+            (Rpc::Register(..), Some(Answer::Registered(reply))) => Told::Registered(reply),
+            (Rpc::Register(..), _) => Told::RegisterFailed,
             (Rpc::Report(_), Some(Answer::Reported(refusals))) => Told::Reported(refusals),
             (Rpc::Report(_), _) => Told::ReportFailed { stale_epoch: false },
             (Rpc::Fetch(_), Some(Answer::Bodies(bodies))) => Told::Bodies(bodies),
@@ -432,26 +432,34 @@ impl World {
 
     /// The driver reports this error of a GPU.
     pub fn report_gpu(&mut self, agent: usize, slot: usize, code: u32) {
-        let machine = &mut self.machines[agent];
         let event = HealthEvent {
-            gpu_uuid: machine.gpus[slot].clone(),
+            gpu_uuid: self.machines[agent].gpus[slot].clone(),
             slot: slot as u32,
             what: Fault::Xid { code, pid: None },
             judgement: xid::judge(code),
         };
         let Some(fact) = health::fact(&event) else { return };
-        machine.gpu_health[slot].clone_from(&fact.health);
+        self.report_health(agent, vec![fact]);
+    }
+
+    /// The machine keeps these facts, and its agent tells them.
+    pub(super) fn report_health(&mut self, agent: usize, facts: Vec<v1::GpuHealthFact>) {
+        let machine = &mut self.machines[agent];
+        for fact in &facts {
+            machine.gpu_health[fact.slot as usize].clone_from(&fact.health);
+            machine.gpu_reasons[fact.slot as usize].clone_from(&fact.reason);
+        }
         let Some(process) = machine.agent.as_deref() else { return };
         let request = v1::ReportHealthRequest {
             node_id: process.core.node_id(),
             epoch: process.core.epoch(),
-            facts: vec![fact],
+            facts,
             unfit: String::new(),
         };
         self.agent_call(agent, Rpc::Health(request));
     }
 
-    fn facts(&self, agent: usize) -> v1::MachineFacts {
+    pub(super) fn facts(&self, agent: usize) -> v1::MachineFacts {
         let machine = &self.machines[agent];
         let count = machine.gpus.len();
         let gpu = |(slot, uuid): (usize, &String)| v1::GpuFacts {

@@ -86,6 +86,7 @@ impl World {
             let shared = self.raft.log[index as usize - 1].entry.clone().unwrap_or_else(|| unreachable!());
             for (place, outcome) in outcomes.iter().enumerate() {
                 self.audit_command(&shared, place, outcome);
+                self.audit_rights(&shared.cmds[place], outcome);
                 self.audit_freed(at, &shared.cmds[place].body);
             }
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use gpu_agent::agent::core::{self, Launch};
 use proto::v1;
-use statemachine::{Command, JobId, Outcome, RequestId, SessionId};
+use statemachine::{Command, JobId, MachineKey, Outcome, RequestId, SessionId};
 
 use super::fault::Fault;
 
@@ -32,7 +32,8 @@ pub enum Rpc {
     KeepAlive {
         session: SessionId,
     },
-    Register(Box<v1::RegisterRequest>),
+    /// With the key behind the certificate that the machine shows.
+    Register(Box<v1::RegisterRequest>, MachineKey),
     Report(v1::ReportRequest),
     Health(v1::ReportHealthRequest),
     Fetch(Vec<u64>),
@@ -216,6 +217,8 @@ pub enum Event {
         slept_us: u64,
     },
     User(super::users::Wish),
+    /// The operator's command asks for the next step to another CA.
+    Rotation,
 }
 
 /// What happens to a rank's process.
@@ -298,6 +301,7 @@ impl Event {
             Event::Judge { agent, key } => ("judge", *agent as u64, key.0),
             Event::Wake { agent, .. } => ("wake", *agent as u64, 0),
             Event::User(wish) => ("user", wish.number(), 0),
+            Event::Rotation => ("rotation", 0, 0),
         }
     }
 }

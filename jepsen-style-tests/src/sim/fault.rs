@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::random::Rng;
 use super::setup::Setup;
+use super::troubles::Trouble;
 
 /// One fault. Replicas and agents by number; times in ms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -179,6 +180,33 @@ pub enum Fault {
         slot: u64,
         for_ms: u64,
     },
+    /// The agent finds something wrong with a GPU of which the driver reports no error.
+    TroubledGpu {
+        agent: usize,
+        slot: u64,
+        trouble: Trouble,
+        for_ms: u64,
+    },
+    /// A user is an operator for a while, and changes the jobs of another one before, meanwhile and after.
+    ChangeRole {
+        for_ms: u64,
+    },
+    /// The machine has lost its key, or all of its disk, and comes with another one. After a while an operator frees its name.
+    LoseKey {
+        agent: usize,
+        with_disk: bool,
+        for_ms: u64,
+    },
+    /// The machine's disk is copied. After a while the machine boots from the copy; `rekeyed`: the key in it was lost meanwhile.
+    OldDisk {
+        agent: usize,
+        rekeyed: bool,
+        for_ms: u64,
+    },
+    /// The replicas go over to another CA; at this share of the steps, in thousandths, their leader dies.
+    Rotate {
+        deaths_permille: u64,
+    },
 }
 
 impl Fault {
@@ -220,7 +248,17 @@ impl Fault {
             Fault::Drain { .. } => "drain",
             Fault::SickGpu { .. } => "sick_gpu",
             Fault::WithholdGpu { .. } => "withhold_gpu",
+            Fault::TroubledGpu { .. } => "troubled_gpu",
+            Fault::ChangeRole { .. } => "change_role",
+            Fault::LoseKey { .. } => "lose_key",
+            Fault::OldDisk { .. } => "old_disk",
+            Fault::Rotate { .. } => "rotate",
         }
+    }
+
+    /// A cluster with such a fault is a secure one.
+    pub fn is_of_secure(&self) -> bool {
+        matches!(self, Fault::ChangeRole { .. } | Fault::LoseKey { .. } | Fault::OldDisk { .. } | Fault::Rotate { .. })
     }
 
     /// How long it lasts; 0 = it is an event.
@@ -255,8 +293,13 @@ impl Fault {
             | Fault::WrongPlanner { for_ms }
             | Fault::Drain { for_ms, .. }
             | Fault::SickGpu { for_ms, .. }
-            | Fault::WithholdGpu { for_ms, .. } => *for_ms,
+            | Fault::WithholdGpu { for_ms, .. }
+            | Fault::TroubledGpu { for_ms, .. }
+            | Fault::ChangeRole { for_ms }
+            | Fault::LoseKey { for_ms, .. }
+            | Fault::OldDisk { for_ms, .. } => *for_ms,
             Fault::Transfer
+            | Fault::Rotate { .. }
             | Fault::WallLeap { .. }
             | Fault::KillShim { .. }
             | Fault::LoseFence { .. }
@@ -309,9 +352,15 @@ pub const KINDS: &[&str] = &[
     "shutdown",
     "sick_gpu",
     "withhold_gpu",
+    "troubled_gpu",
+    "change_role",
+    "lose_key",
+    "old_disk",
+    "rotate",
 ];
 /// Kinds that came later: drawn apart, so that the other faults of a seed stay as they were.
-const LATER: &[&str] = &["shutdown", "sick_gpu", "withhold_gpu"];
+const LATER: &[&str] =
+    &["shutdown", "sick_gpu", "withhold_gpu", "troubled_gpu", "change_role", "lose_key", "old_disk", "rotate"];
 
 /// The seed's swarm: a random subset of the kinds, each with its own rate. At least five kinds and ten faults, if `only` names no
 /// fewer.
@@ -400,6 +449,13 @@ fn one(kind: &str, setup: &Setup, rng: &mut Rng) -> Fault {
             Fault::SickGpu { agent, slot: rng.below(8), code: rng.pick(&[48, 63, 74, 92, 94, 95, 119]), for_ms: long }
         }
         "withhold_gpu" => Fault::WithholdGpu { agent, slot: rng.below(8), for_ms: long },
+        "troubled_gpu" => {
+            Fault::TroubledGpu { agent, slot: rng.below(8), trouble: rng.pick(&Trouble::ALL), for_ms: long }
+        }
+        "change_role" => Fault::ChangeRole { for_ms: short },
+        "lose_key" => Fault::LoseKey { agent, with_disk: rng.chance(500), for_ms: long / 2 },
+        "old_disk" => Fault::OldDisk { agent, rekeyed: rng.chance(500), for_ms: long },
+        "rotate" => Fault::Rotate { deaths_permille: rng.pick(&[100, 300, 600]) },
         _ => Fault::Drain { agent, evict_ms: rng.pick(&[0, 2_000, 60_000]), for_ms: long },
     }
 }

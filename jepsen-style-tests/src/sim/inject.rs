@@ -9,6 +9,7 @@ use super::users::Wish;
 use super::world::World;
 use raft_node::api::words::parse_gpu_uuid;
 use statemachine::command::NodeOut;
+use statemachine::record::Role;
 use statemachine::{Command, NodeId};
 
 /// Machines may lose so many GPUs in sum: every shape must find a place in the end.
@@ -42,7 +43,7 @@ impl World {
         Fault::LateWord { agent: self.machines.iter().position(starts_soon).unwrap_or(agent), by_ms, for_ms }
     }
 
-    fn lasting(&self) -> Option<usize> {
+    pub(super) fn lasting(&self) -> Option<usize> {
         self.raft.leader.filter(|leader| self.replicas[*leader].awake(self.now))
     }
 
@@ -189,6 +190,11 @@ impl World {
                 self.report_gpu(agent, slot, code);
             }
             Fault::WithholdGpu { agent, slot, .. } => return self.judge_gpu(agent, slot, Some("odd results")),
+            Fault::TroubledGpu { agent, slot, trouble, .. } => return self.trouble_gpu(agent, slot, trouble),
+            Fault::ChangeRole { .. } => self.give_role(Role::Operator),
+            Fault::LoseKey { agent, with_disk, .. } => return self.lose_key(agent, with_disk),
+            Fault::OldDisk { agent, rekeyed, .. } => return self.copy_disk(agent, rekeyed),
+            Fault::Rotate { deaths_permille } => return self.begin_rotation(deaths_permille),
             Fault::BadMachine { agent, for_ms } => self.machines[agent].bad_until = now + for_ms * 1_000,
             Fault::WrongPlanner { for_ms } => self.planner_wrong_until = now + for_ms * 1_000,
             Fault::Drain { agent, evict_ms, .. } => {
@@ -264,6 +270,10 @@ impl World {
             Fault::WithholdGpu { agent, slot, .. } => {
                 self.judge_gpu(agent, slot, None);
             }
+            Fault::TroubledGpu { agent, slot, trouble, .. } => self.end_trouble(agent, slot, trouble),
+            Fault::ChangeRole { .. } => self.give_role(Role::User),
+            Fault::LoseKey { agent, .. } => self.let_back_in(agent),
+            Fault::OldDisk { agent, .. } => self.put_disk_back(agent),
             _ => {}
         }
     }
@@ -275,7 +285,7 @@ impl World {
     }
 
     /// An operator takes a GPU out of service, or says that it is sound.
-    fn judge_gpu(&mut self, agent: usize, slot: u64, out: Option<&str>) -> bool {
+    pub(super) fn judge_gpu(&mut self, agent: usize, slot: u64, out: Option<&str>) -> bool {
         let uuid = parse_gpu_uuid(&self.machines[agent].gpus[slot as usize % self.setup.gpus]);
         let Some((node, gpu)) = self.node_of(agent).zip(uuid) else { return false };
         let command = Command::GpuAdmin { node, gpu, out: out.map(str::to_owned) };

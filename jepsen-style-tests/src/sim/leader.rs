@@ -10,7 +10,7 @@ use raft_node::leader::affected_nodes::AffectedNodes;
 use raft_node::leader::desired::desired;
 use raft_node::leader::keeper::Keeper;
 use raft_node::leader::{beats, duties, of_silence};
-use statemachine::command::Code;
+use statemachine::command::{Code, RegisterNode};
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply};
 
@@ -147,10 +147,10 @@ impl World {
                 let cmd = Cmd { request: Some(*request), actor: actor.clone(), body: command.clone() };
                 return self.enter(at, cmd, waiter);
             }
-            Rpc::Register(request) => match requests::register((**request).clone(), self.present(at)) {
+            Rpc::Register(request, key) => match requests::register((**request).clone(), self.present(at)) {
                 Ok(register) => match requests::overtaken(&self.replicas[at].state, &register) {
                     Some(overtaken) => return self.answer(at, &waiter, Answer::Registered(overtaken)),
-                    None => Command::RegisterNode(Box::new(register)),
+                    None => Command::RegisterNode(Box::new(RegisterNode { key: *key, ..register })),
                 },
                 Err(_) => return self.answer(at, &waiter, Answer::RegisterRefused),
             },
@@ -255,15 +255,15 @@ impl World {
         let now = self.now;
         let replica = &mut self.replicas[at];
         match (rpc, outcome) {
-            (Rpc::Register(_), Outcome::Done(Reply::Registered { node, epoch })) => {
+            (Rpc::Register(..), Outcome::Done(Reply::Registered { node, epoch })) => {
                 Answer::Registered(requests::registered(&replica.state, node, epoch))
             }
-            (Rpc::Register(request), Outcome::Rejected(no)) if no.code == Code::EpochStale => {
+            (Rpc::Register(request, _), Outcome::Rejected(no)) if no.code == Code::EpochStale => {
                 let name = request.machine.as_ref().map_or("", |machine| machine.name.as_str());
                 let epoch = replica.state.node_epoch(name);
                 Answer::Registered(requests::registered(&replica.state, NodeId(0), epoch))
             }
-            (Rpc::Register(_), _) => Answer::RegisterRefused,
+            (Rpc::Register(..), _) => Answer::RegisterRefused,
             (Rpc::Report(_), Outcome::Done(Reply::Report(answers))) => {
                 let word = |answer: Result<(), statemachine::Rejection>| {
                     answer.err().map(|no| no.code.name().to_owned()).unwrap_or_default()

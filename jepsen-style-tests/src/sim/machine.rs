@@ -119,6 +119,8 @@ pub struct SimMachine {
     pub gpus: Vec<String>,
     /// As the driver tells it.
     pub gpu_health: Vec<String>,
+    /// What the agent last said of each.
+    pub gpu_reasons: Vec<String>,
     /// Until this time a SIGKILL takes `kill_us`.
     pub stubborn_until: u64,
     pub kill_us: u64,

@@ -16,11 +16,13 @@ pub mod net;
 pub mod planner;
 pub mod raft;
 pub mod random;
+pub mod secure;
 pub mod setup;
 pub mod shrink;
 pub mod sometimes;
 pub mod submissions;
 pub mod trace;
+pub mod troubles;
 pub mod users;
 pub mod world;
 

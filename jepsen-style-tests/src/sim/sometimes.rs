@@ -3,6 +3,12 @@
 use std::collections::BTreeMap;
 
 pub const DEVICE_GIVEN: &str = "a job started with a device";
+pub const ROLE_GAINED: &str = "an operator changed another user's job";
+pub const ROLE_LOST: &str = "a command was refused, for its author was an operator no more";
+pub const NAME_KEPT: &str = "a machine with another key was refused its name";
+pub const NAME_FREED: &str = "a machine got its name back with another key";
+pub const KEY_REFUSED: &str = "a machine was refused with a key that was shut out";
+pub const ROTATED: &str = "a rotation came to its end although a leader died";
 
 /// What many seeds together must have reached.
 pub const REQUIRED: &[&str] = &[
@@ -19,6 +25,12 @@ pub const REQUIRED: &[&str] = &[
     "a job was cut over several machines",
     "a job started on slices of GPUs",
     DEVICE_GIVEN,
+    ROLE_GAINED,
+    ROLE_LOST,
+    NAME_KEPT,
+    NAME_FREED,
+    KEY_REFUSED,
+    ROTATED,
     "a leader was lost between a grant and its receipt",
     "a new leader gave running leases their grace",
     "a placement was refused",

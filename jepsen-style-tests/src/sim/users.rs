@@ -36,6 +36,8 @@ pub enum Wish {
     Update(usize),
     Read(usize),
     Operate(Box<Command>),
+    /// A command of another person than the jobs' user, sent once.
+    As(&'static str, Box<Command>),
     OpenSession(usize),
     Acquire(usize),
     KeepAlive(usize),
@@ -48,7 +50,7 @@ impl Wish {
             Wish::Submit(n) | Wish::Again(n) | Wish::OtherBody(n) | Wish::Cancel(n) | Wish::Requeue(n) => *n as u64,
             Wish::Hold(n) | Wish::Release(n) | Wish::Update(n) | Wish::Read(n) => *n as u64,
             Wish::OpenSession(n) | Wish::Acquire(n) | Wish::KeepAlive(n) | Wish::Unlock(n) => *n as u64,
-            Wish::Operate(_) => 0,
+            Wish::Operate(_) | Wish::As(..) => 0,
         }
     }
 }
@@ -347,7 +349,7 @@ impl World {
                 let owner = Owner::User { wish, floor: self.users.acknowledged };
                 return self.call(owner, Rpc::Read { job }, CALL_MS, TRY_MS);
             }
-            Wish::Operate(command) => (self.fresh_request(), (**command).clone()),
+            Wish::Operate(command) | Wish::As(_, command) => (self.fresh_request(), (**command).clone()),
             Wish::OpenSession(n) => {
                 if self.users.lockers_stop {
                     return;
@@ -370,8 +372,9 @@ impl World {
                 return self.call(owner, Rpc::KeepAlive { session }, CALL_MS, TRY_MS);
             }
         };
+        let actor = if let Wish::As(name, _) = wish { name } else { "user" }.to_owned();
         let owner = Owner::User { wish, floor: self.users.acknowledged };
-        self.call(owner, Rpc::Propose { request, actor: "user".to_owned(), command }, CALL_MS, TRY_MS);
+        self.call(owner, Rpc::Propose { request, actor, command }, CALL_MS, TRY_MS);
     }
 
     fn fresh_request(&mut self) -> RequestId {

@@ -16,6 +16,7 @@ use super::machine::SimMachine;
 use super::net::{Clock, Net};
 use super::raft::{Raft, Replica};
 use super::random::Rng;
+use super::secure::Secure;
 use super::setup::Setup;
 use super::sometimes::Sometimes;
 use super::trace::Trace;
@@ -55,6 +56,7 @@ pub struct World {
     pub calls: BTreeMap<u64, Call>,
     pub users: Users,
     pub audit: Audit,
+    pub secure: Secure,
     pub sometimes: Sometimes,
     pub trace: Trace,
     /// Faults that took effect, by kind.
@@ -88,6 +90,7 @@ impl World {
             (0..setup.replicas).map(|_| Replica::new(state.clone(), Clock::new(&mut rng, setup.drift_ppm))).collect();
         let machines = (0..setup.agents).map(|at| machine(at, &setup, &mut rng)).collect();
         let net = Net { way_us: setup.way_us, ..Net::default() };
+        let secure = Secure::of(&setup, faults);
         let mut world = Self {
             setup,
             rng,
@@ -100,6 +103,7 @@ impl World {
             calls: BTreeMap::new(),
             users: Users::default(),
             audit: Audit::default(),
+            secure,
             sometimes: Sometimes::default(),
             trace,
             took: BTreeMap::new(),
@@ -203,6 +207,7 @@ impl World {
             Event::Judge { agent, key } => self.judge_again(agent, key),
             Event::Wake { agent, slept_us } => self.wake_machine(agent, slept_us),
             Event::User(wish) => self.user(wish),
+            Event::Rotation => self.rotate(),
         }
     }
 
@@ -217,6 +222,7 @@ impl World {
         }
         if since % 10_000_000 < 100_000 {
             self.operators_clean_up();
+            (0..self.machines.len()).for_each(|agent| self.let_back_in(agent));
         }
         let wanted = self.users.jobs.iter().any(|job| job.asked && job.job.is_none() && !job.gives_up);
         let running = self.audit.jobs.values().filter(|ended| !**ended).count();
@@ -283,6 +289,7 @@ fn machine(at: usize, setup: &Setup, rng: &mut Rng) -> SimMachine {
         strays: BTreeMap::new(),
         gpus: (0..setup.gpus + slices).map(gpu).collect(),
         gpu_health: vec!["OK".to_owned(); setup.gpus + slices],
+        gpu_reasons: vec![String::new(); setup.gpus + slices],
         stubborn_until: 0,
         kill_us: 0,
         bad_until: 0,

@@ -23,7 +23,7 @@ mod people;
 mod permits;
 pub mod refusals;
 mod relay;
-mod renew;
+pub mod renew;
 pub mod requests;
 mod reservations;
 pub mod roll;

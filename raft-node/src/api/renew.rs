@@ -21,8 +21,9 @@ const BEHIND: u64 = 1_000;
 /// Access tokens that are revoked at a time.
 const REVOKED: usize = 64;
 
+/// What comes next on the way to other keys.
 #[derive(Debug, PartialEq)]
-enum Step<'a> {
+pub enum Step<'a> {
     /// This replica goes on to the stage. It gets the keys `from` one that is there already, if there is one.
     Order {
         to: &'a KeyHolder,
@@ -35,7 +36,7 @@ enum Step<'a> {
 }
 
 /// The next step, or why there is none.
-fn next<'a>(holders: &'a [KeyHolder], leader: u64, wanted: &RenewRequest) -> Result<Step<'a>, &'static str> {
+pub fn next<'a>(holders: &'a [KeyHolder], leader: u64, wanted: &RenewRequest) -> Result<Step<'a>, &'static str> {
     let round = |stage: KeyStage, is_there: &dyn Fn(&KeyHolder) -> bool| {
         let from = holders.iter().find(|holder| is_there(holder));
         let others = holders.iter().filter(|holder| !is_there(holder));
