@@ -18,6 +18,7 @@ use crate::process::{self, Place, Process};
 
 mod agents;
 mod copies;
+mod keys;
 
 /// How long anything may take to become true on a busy machine.
 pub const SOON: Duration = Duration::from_secs(40);
@@ -40,11 +41,13 @@ pub struct Setup {
     pub disk_mib: Option<u64>,
     /// With machines `r0`, `r1` ... and the agents' names; `None`: all are on loopback.
     pub network: Option<Arc<Network>>,
+    /// Machines talk over TLS. Clients do not: they are known by this program's account, which takes loopback.
+    pub secure: bool,
 }
 
 impl Setup {
     pub fn of(replicas: usize) -> Self {
-        Self { replicas, flags: Vec::new(), env: Vec::new(), disk_mib: None, network: None }
+        Self { replicas, flags: Vec::new(), env: Vec::new(), disk_mib: None, network: None, secure: false }
     }
 }
 
@@ -57,6 +60,8 @@ pub struct Cluster {
     pub addresses: Vec<String>,
     cluster_id: String,
     join_token: String,
+    /// The fingerprint of a secure cluster's CA; else empty.
+    ca: String,
     /// By replica; empty without disks of their own. Before `dir`, for they are mounted in it.
     disks: Vec<Disk>,
     /// By node, of those that have one.
@@ -82,6 +87,7 @@ impl Cluster {
             addresses: Vec::new(),
             cluster_id: String::new(),
             join_token: String::new(),
+            ca: String::new(),
             disks: Vec::new(),
             agent_disks: BTreeMap::new(),
             fences_left: Vec::new(),
@@ -115,6 +121,7 @@ impl Cluster {
         let (first, token);
         if at == 0 {
             flags.push("--bootstrap");
+            flags.extend(self.setup.secure.then_some("--secure"));
         } else {
             (first, token) = (self.addresses[0].clone(), self.join_token.clone());
             flags.extend(["--join", &first, "--join-token", &token]);
@@ -125,7 +132,7 @@ impl Cluster {
         // Its own address comes first.
         self.addresses.push(env["ARES_SERVER"].split(',').next().unwrap_or_default().to_owned());
         self.cluster_id = env["ARES_CLUSTER"].clone();
-        self.join_token = env["ARES_JOIN_TOKEN"].clone();
+        self.take_keys(&env);
         Ok(())
     }
 
@@ -171,9 +178,7 @@ impl Cluster {
             let path = entry.map_err(wrong)?.path();
             if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.map_err(wrong)?;
         }
-        let others: Vec<&str> =
-            (0..self.addresses.len()).filter(|other| *other != at).map(|other| &*self.addresses[other]).collect();
-        let (others, token) = (others.join(","), self.join_token.clone());
+        let (others, token) = (self.others_than(at), self.join_token.clone());
         let flags = ["--listen", &api, "--peer-listen", &peer, "--join", &others, "--join-token", &token];
         self.start_replica(at, &flags, &[]);
         self.env_of(at).await?;
@@ -183,6 +188,12 @@ impl Cluster {
         votes
             .await
             .map_err(|error| format!("{error}; the log of replica {at} ends with\n{}", tail(&self.replica_log(at))))
+    }
+
+    /// What stands behind `--join`.
+    fn others_than(&self, at: usize) -> String {
+        let others = (0..self.addresses.len()).filter(|other| *other != at);
+        others.map(|other| &*self.addresses[other]).collect::<Vec<_>>().join(",")
     }
 
     /// The group as its leader sees it.
@@ -242,7 +253,8 @@ impl Cluster {
         // Jobs have mount namespaces of their own, which would hold on to other machines' file systems.
         let is_agent = !(0..self.setup.replicas).any(|at| name == format!("r{at}"));
         let hidden = if is_agent { others.chain(&self.disks).map(Disk::mounted_at).collect() } else { Vec::new() };
-        Process::start(&Place { network, hidden }, &args, &[&self.setup.env, env].concat(), &self.log(name))
+        let ca = [("ARES_CA".to_owned(), self.ca.clone())];
+        Process::start(&Place { network, hidden }, &args, &[&self.setup.env, &ca[..], env].concat(), &self.log(name))
     }
 
     fn host(&self, name: &str) -> Ipv4Addr {

@@ -17,6 +17,7 @@ use crate::nemesis::{GPUS, LEASE, NODES, REPLICAS};
 use crate::network::{CLIENTS, Link, Network};
 use crate::people;
 use crate::resources;
+use crate::secure;
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
@@ -97,11 +98,31 @@ pub enum Fault {
     WallClock,
     /// The leader's clocks run 0.9 % too fast or too slow
     ClockRate,
+    /// Secure cluster: a replica loses the CA's key; it must not start without, and gets it from another one
+    LoseCaKey,
+    /// Secure cluster: an agent loses its key while its jobs run, and comes back with another one
+    LoseAgentKey,
+    /// Secure cluster: an operator becomes a user and an operator again, and loses her token, while she calls and the leader dies
+    ChangeRoles,
+    /// Secure cluster: it gets another CA and join token while its leaders are killed
+    Rotate,
+    /// Secure cluster: a replica and an agent are put back to copies from before a rotation
+    OldKeys,
 }
 
 impl Fault {
+    /// All that strike an open cluster.
     pub fn all() -> Vec<Self> {
-        Self::value_variants().to_vec()
+        Self::value_variants().iter().copied().filter(|fault| !fault.is_of_secure()).collect()
+    }
+
+    /// Those that take a secure cluster.
+    pub fn of_secure() -> Vec<Self> {
+        vec![Fault::LoseCaKey, Fault::LoseAgentKey, Fault::ChangeRoles, Fault::Rotate, Fault::OldKeys]
+    }
+
+    pub fn is_of_secure(self) -> bool {
+        Self::of_secure().contains(&self)
     }
 
     /// As it is written on the command line.
@@ -309,6 +330,11 @@ pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Re
         Fault::DescriptorLimit => resources::exhaust_descriptors(cluster, rng).await,
         Fault::WallClock => resources::leap_wall_clock(cluster, rng).await,
         Fault::ClockRate => resources::skew_clock_rate(cluster, rng).await,
+        Fault::LoseCaKey => secure::lose_ca_key(cluster, rng).await,
+        Fault::LoseAgentKey => secure::lose_agent_key(cluster, node).await,
+        Fault::ChangeRoles => secure::change_roles(cluster).await,
+        Fault::Rotate => secure::rotate_while_leaders_die(cluster, rng).await,
+        Fault::OldKeys => secure::put_back_old_keys(cluster, node, rng).await,
         _ => strike_links(cluster, fault, rng).await,
     }
 }

@@ -27,6 +27,7 @@ pub mod reads;
 pub mod replays;
 pub mod report;
 pub mod resources;
+pub mod secure;
 pub mod seeds;
 pub mod shrink;
 pub mod sim;

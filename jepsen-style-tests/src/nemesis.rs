@@ -78,7 +78,11 @@ async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), String> {
     let env = plan.planted.iter().map(|bug| ("ARES_PLANTED".to_owned(), bug.clone())).collect();
     let disk_mib = plan.faults.iter().any(|fault| fault.strikes_disks()).then_some(DISK_MIB);
     let flags = ["--snapshot-entries", SNAPSHOT_ENTRIES].map(str::to_owned).to_vec();
-    let setup = Setup { env, flags, disk_mib, network: plan.network.clone(), ..Setup::of(REPLICAS) };
+    let secure = plan.faults.iter().any(|fault| fault.is_of_secure());
+    if secure && plan.network.is_some() {
+        return Err("a secure cluster is on loopback: leave out --pairs and the faults of the network".to_owned());
+    }
+    let setup = Setup { env, flags, disk_mib, network: plan.network.clone(), secure, ..Setup::of(REPLICAS) };
     let mut cluster = Cluster::with(setup).await?;
     if plan.faults.contains(&Fault::AgentPowerCut) {
         NODES.iter().try_for_each(|name| cluster.give_disk(name, DISK_MIB))?;

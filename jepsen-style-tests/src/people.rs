@@ -24,20 +24,20 @@ async fn follower(cluster: &mut Cluster, rng: &mut StdRng) -> Result<usize, Stri
     Ok((leader + rng.random_range(1..REPLICAS)) % REPLICAS)
 }
 
-async fn caught_up(cluster: &Cluster, at: usize, index: u64) -> Result<(), String> {
+pub async fn caught_up(cluster: &Cluster, at: usize, index: u64) -> Result<(), String> {
     let has_all = cluster.try_until("the replica has what the others had", SOON, async |cluster| {
         cluster.status(at).await.is_ok_and(|status| status.applied_index >= index)
     });
     has_all.await.map_err(|error| format!("replica {at}: {error}; its log:\n{}", cluster.replica_log(at)))
 }
 
-async fn applied(cluster: &mut Cluster) -> Result<u64, String> {
+pub async fn applied(cluster: &mut Cluster) -> Result<u64, String> {
     let (leader, _) = cluster.find_leader(0, SOON).await?;
     cluster.status(leader).await.map(|status| status.applied_index).map_err(|error| error.to_string())
 }
 
 /// A follower that runs again, and where a copy of its directory is.
-async fn copied_follower(cluster: &mut Cluster, rng: &mut StdRng, name: &str) -> Result<(usize, PathBuf), String> {
+pub async fn copied_follower(cluster: &mut Cluster, rng: &mut StdRng, name: &str) -> Result<(usize, PathBuf), String> {
     let at = follower(cluster, rng).await?;
     cluster.kill_replica(at);
     let copy = cluster.copy_of(&format!("r{at}"), name)?;
@@ -82,7 +82,7 @@ pub async fn put_back_disk(cluster: &mut Cluster, rng: &mut StdRng) -> Result<St
     let index = applied(cluster).await?;
     caught_up(cluster, at, index).await?;
     cluster.kill_replica(at);
-    cluster.put_back(at, &old)?;
+    cluster.put_back(&format!("r{at}"), &old)?;
     cluster.restart_replica(at);
     caught_up(cluster, at, index).await?;
     Ok(Struck { target: format!("r{at}"), took_effect: index > copied_at })

@@ -26,12 +26,14 @@ pub enum Kind {
     Pairs,
     Replays,
     PowerCuts,
+    /// The nemesis of a secure cluster.
+    Secure,
 }
 
 impl Kind {
-    /// Half of the rounds are of the nemesis, for it has the most to combine.
+    /// Most of the rounds are of the nemesis, for it has the most to combine.
     fn of(round: u64) -> Self {
-        [Self::Nemesis, Self::Pairs, Self::Replays, Self::Nemesis, Self::Pairs, Self::PowerCuts][(round % 6) as usize]
+        [Self::Nemesis, Self::Pairs, Self::Replays, Self::Secure, Self::Pairs, Self::PowerCuts][(round % 6) as usize]
     }
 }
 

@@ -85,7 +85,7 @@ enum Run {
         /// The same seed gives the same order of faults and jobs
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Kinds of faults, comma-separated [default: all]
+        /// Kinds of faults, comma-separated [default: all that need no secure cluster]
         #[arg(long, value_enum, value_delimiter = ',')]
         faults: Vec<Fault>,
         /// Faults of processes strike under delays, losses or a tiny bandwidth among the replicas
@@ -100,6 +100,15 @@ enum Run {
         /// Where history and ledger are left [default: a directory of this seed in the target directory]
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
+    },
+    /// The nemesis on a secure cluster: lost keys, roles that change, rotations while leaders die, old disks, and kills
+    Secure {
+        /// With 0 each kind of fault strikes once
+        #[arg(long, default_value_t = 5)]
+        minutes: u64,
+        /// The same seed gives the same order of faults and jobs
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
     },
     /// Send each request id many times at once through all replicas while leaders are killed: one job an id
     Replays {
@@ -163,6 +172,9 @@ fn main() -> ExitCode {
             let duration = Duration::from_secs(60 * minutes);
             vec![under_faults(nemesis::Plan { duration, seed, faults, pairs, planted, network: None, out })]
         }
+        Run::Secure { minutes, seed } => {
+            vec![secure(Duration::from_secs(60 * minutes), seed, fault_runs().join(format!("secure-{seed}")))]
+        }
         Run::Replays { ids, times, seed } => {
             vec![replayed(replays::Plan { ids, times, seed, planted: None })]
         }
@@ -199,6 +211,11 @@ fn short(seed: u64) -> Vec<Verdict> {
         Err(why) => eprintln!("SKIPPED: no power was cut, that needs root, loop devices and mkfs.ext4: {why}"),
     }
     runs
+}
+
+fn secure(duration: Duration, seed: u64, out: PathBuf) -> Verdict {
+    let faults = [Fault::of_secure(), vec![Fault::KillAll, Fault::KillAgent]].concat();
+    under_faults(nemesis::Plan { duration, seed, faults, pairs: false, planted: None, network: None, out })
 }
 
 fn power_cuts(cuts: usize, replicas: usize, seed: u64, planted: Option<String>) -> Verdict {
@@ -258,6 +275,7 @@ fn soaked(hours: f64, dir: Option<PathBuf>, seed: u64) -> ExitCode {
     let round = |kind, seed, out: &Path| match kind {
         soak::Kind::PowerCuts => power_cuts(20, 3, seed, None),
         soak::Kind::Replays => replayed(replays::Plan { ids: 10_000, times: 10, seed, planted: None }),
+        soak::Kind::Secure => secure(Duration::from_secs(300), seed, out.to_owned()),
         soak::Kind::Nemesis | soak::Kind::Pairs => {
             let (duration, pairs, out) = (Duration::from_secs(300), kind == soak::Kind::Pairs, out.to_owned());
             under_faults(nemesis::Plan {

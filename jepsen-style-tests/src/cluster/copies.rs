@@ -16,9 +16,9 @@ impl Cluster {
         copy(&self.path().join(name), &to).map(|()| to)
     }
 
-    /// The directory of a replica that is down is again what it was when it was copied to `from`.
-    pub fn put_back(&self, at: usize, from: &Path) -> Result<(), String> {
-        let dir = self.replica_dir(at);
+    /// The directory of a replica or an agent that is down is again what it was when it was copied to `from`.
+    pub fn put_back(&self, name: &str, from: &Path) -> Result<(), String> {
+        let dir = self.path().join(name);
         let wrong = |error: std::io::Error| format!("{}: {error}", dir.display());
         // It may be a file system of its own, which stays.
         for entry in std::fs::read_dir(&dir).map_err(wrong)? {
