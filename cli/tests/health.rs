@@ -47,6 +47,24 @@ fn a_job_leaves_a_sick_gpu_without_losing_a_retry() {
 }
 
 #[test]
+fn a_machine_takes_its_drain_and_its_sick_gpus_along_to_another_name() {
+    let mut cluster = Cluster::with_machines();
+    say(&cluster, r#"{"do":"xid","gpu":1,"code":48}"#);
+    cluster.until("the fault is known", |cluster| cluster.ares(&["node", "health"]).out.contains("XID 48"));
+    cluster.ares(&["gpu", "quarantine", "gpus:3", "--reason", "odd results"]).ok();
+    cluster.ares(&["node", "drain", "gpus", "--reason", "broken PSU"]).ok();
+    cluster.kill_agent("gpus");
+    let mut agent = ares(&["agent", "--name", "n07", "--gpus", "sim:dgx1-v100", "--allow-root-jobs"]);
+    agent.args(["--containers", "off", "--join-token", &cluster.token, "--server", &cluster.servers[0]]);
+    agent.arg("--dir").arg(cluster.path("gpus"));
+    cluster.machine("gpus", agent);
+    cluster.until("it has its new name", |cluster| cluster.ares(&["nodes", "-o", "name"]).out.contains("n07"));
+    cluster.ares(&["nodes", "n07"]).ok().shows(&["OUT", "broken PSU"]);
+    cluster.ares(&["node", "resume", "n07"]).ok();
+    cluster.ares(&["nodes", "n07"]).ok().shows(&["READY", "6/8", "XID 48", "ares gpu release n07:3"]);
+}
+
+#[test]
 fn an_operator_takes_one_gpu_out_and_puts_it_back() {
     let cluster = Cluster::with_machines();
     let out = ["gpu", "quarantine", "gpus:5", "--reason", "odd results"];

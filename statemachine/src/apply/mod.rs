@@ -31,6 +31,7 @@ mod plan;
 mod policy;
 mod preempt;
 mod register;
+mod renamed;
 mod report;
 mod requests;
 mod reservation;

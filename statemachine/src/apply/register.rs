@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::gpu_health::RELEASED;
 use super::names::is_slug;
 use super::node_remove::{REMOVED, forget_class};
-use super::{report, restore};
+use super::{renamed, report, restore};
 use crate::command::*;
 use crate::ctx::Ctx;
 use crate::fit::{MAX_GPUS, cores_of};
@@ -62,12 +62,16 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNod
     check_limits(state, register, known, &class)?;
 
     state.meta.token = state.meta.token.max(register.max_token);
+    let former = renamed::former(state, register, known);
     take_gpus_over(state, ctx, register, known);
     let before = known.and_then(|id| state.nodes.get(&id)).map(|node| node.value.class);
     let class = intern_class(state, class);
     let (id, booted) = write_node(state, register, known, class, slots, ctx.rev);
     if let Some(before) = before.filter(|before| *before != class) {
         forget_class(state, before);
+    }
+    if let Some(former) = former {
+        renamed::take_along(state, id, &former);
     }
     reconcile(state, ctx, register, id, booted);
     find_orphans(state, ctx, register, id);
