@@ -1,7 +1,7 @@
 //! Counts the calls that a replica refuses for lack of rights, for the audit log: a record a minute for each caller and
 //! reason. They are counted in front of all services, so that none can forget to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -11,6 +11,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto::client::{CALLER, PROVEN, USER};
 use proto::{Failure, Rpc, reason};
+use statemachine::people::few;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
 use tonic::metadata::MetadataMap;
@@ -37,12 +38,13 @@ const BEARER: &str = "authorization";
 #[derive(Clone, Default)]
 pub struct Refusals(Arc<Mutex<BTreeMap<(String, &'static str), Count>>>);
 
+/// Since the last record.
+#[derive(Default)]
 struct Count {
-    /// Since the last record.
     calls: u64,
-    /// The last one, and where it came from.
-    call: &'static str,
-    from: String,
+    /// Which ones, and where they came from.
+    names: BTreeSet<&'static str>,
+    from: BTreeSet<String>,
     told: Option<Instant>,
 }
 
@@ -56,8 +58,12 @@ impl Refusals {
         if seen.len() >= APART && !seen.contains_key(&key) {
             key.0 = "others".to_owned();
         }
-        let count = seen.entry(key).or_insert_with(|| Count { calls: 0, call, from: String::new(), told: None });
-        *count = Count { calls: count.calls + 1, call, from, told: count.told };
+        let count = seen.entry(key).or_default();
+        count.calls += 1;
+        count.names.insert(call);
+        if count.from.len() < APART {
+            count.from.insert(from);
+        }
     }
 
     /// What is to be told now: the first refusal at once, later ones once a minute.
@@ -68,11 +74,12 @@ impl Refusals {
             if count.told.is_some_and(|told| now.saturating_duration_since(told) < EVERY) {
                 return true;
             }
-            let calls = std::mem::take(&mut count.calls);
+            let Count { calls, names, from, .. } = std::mem::take(count);
             if calls > 0 {
                 let times = if calls == 1 { String::new() } else { format!(" {calls} times") };
-                let change = format!("refused{times}: {reason}, from {}", count.from);
-                due.push((caller.clone(), format!("call {}", count.call), change));
+                let change = format!("refused{times}: {reason}, from {}", few(from.iter().map(String::as_str)));
+                let kind = if names.len() == 1 { "call" } else { "calls" };
+                due.push((caller.clone(), format!("{kind} {}", few(names.into_iter())), change));
                 count.told = Some(now);
             }
             calls > 0
@@ -179,6 +186,16 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_record_names_the_calls_that_it_counts_and_where_they_came_from() {
+        let refusals = Refusals::default();
+        for (call, from) in [("SetPolicy", "10.0.0.9"), ("SetPerson", "10.0.0.8"), ("SetPolicy", "10.0.0.9")] {
+            refusals.count("bob".into(), "ROLE_NEEDED", call, from.into());
+        }
+        let told = ["bob", "calls SetPerson, SetPolicy", "refused 3 times: ROLE_NEEDED, from 10.0.0.8, 10.0.0.9"];
+        assert_eq!(refusals.due(Instant::now()), [told.map(str::to_owned).into()]);
+    }
 
     #[test]
     fn the_first_refusal_is_told_at_once_and_later_ones_once_a_minute() {

@@ -33,7 +33,9 @@ impl Kind {
     /// `None` if there is no such thing.
     pub fn values(self, state: &State, name: &str) -> Option<Values> {
         match self {
-            Kind::Policy => Some(policy(&state.meta.settings.planning)),
+            Kind::Policy => {
+                Some(policy(&Planning { lease_ms: state.meta.lease_ms(), ..state.meta.settings.planning.clone() }))
+            }
             Kind::Tenant => {
                 let id = state.index.tenant_by_name.get(name)?;
                 state.tenants.get(id).map(|found| tenant(state, found))
