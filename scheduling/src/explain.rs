@@ -16,7 +16,7 @@ use crate::licenses::lack_now;
 use crate::machines::Machines;
 use crate::order::waiting_task;
 use crate::outlook::{Outlook, Start};
-use crate::quota::Planned;
+use crate::quota::{Planned, never_with_any_type};
 use crate::reason::Reason;
 use crate::selection::needs_of;
 use crate::windows;
@@ -65,7 +65,7 @@ pub fn hopeless(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
     cache.begin(state, &unheard);
     let of_tenant = Planned::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_hopeless);
     let of_license = || lack_now(state, &job.spec).filter(Reason::is_hopeless);
-    of_tenant.or_else(of_license).or_else(|| {
+    of_tenant.or_else(|| never_with_any_type(state, job.tenant, &shape)).or_else(of_license).or_else(|| {
         let mut machines = Machines::new(state, cache.held.clone(), &unheard);
         machines.look_for(&job.spec);
         Some(uncut(state, &job.spec, &bottleneck(&machines, cache, &shape))).filter(Reason::is_hopeless)
@@ -130,7 +130,8 @@ impl<'a> Explainer<'a> {
             let needs = needs_of(state, &shape, self.cache.fleet.allowed(&shape));
             return Some(Arc::new(Reason::Preempting { needs, victims }));
         }
-        if let Some(reason) = Planned::default().hit_by_shape(state, job.tenant, shape) {
+        let of_tenant = Planned::default().hit_by_shape(state, job.tenant, shape);
+        if let Some(reason) = of_tenant.or_else(|| never_with_any_type(state, job.tenant, shape)) {
             return Some(Arc::new(reason));
         }
         if let Some(reason) = lack_now(state, spec) {

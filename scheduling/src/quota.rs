@@ -1,7 +1,7 @@
 //! Finds the limit of a tenant that keeps a gang from starting, before and after its machines are chosen. `apply`
 //! checks the limits again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::{Amounts, QuotaHit, Resource, Tenant};
 use statemachine::command::PlacePart;
@@ -62,6 +62,20 @@ impl Planned {
         };
         hit.map(|hit| reason(state, hit))
     }
+}
+
+/// The limit that a gang which takes any type of GPUs exceeds with each type that the machines have.
+pub(crate) fn never_with_any_type(state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
+    if shape.gpus() == 0 || !shape.gpu_types.is_empty() || shape.mix_types || !is_bounded(state, tenant) {
+        return None;
+    }
+    let gpus = state.nodes.iter().flat_map(|(_, node)| &node.value.gpus);
+    let (mut seen, mut first) = (BTreeSet::new(), None);
+    for gpu_type in gpus.map(|gpu| gpu.gpu_type).filter(|gpu_type| !gpu_type.is_slice() && seen.insert(*gpu_type)) {
+        let asks = Amounts { gpus: [(gpu_type, shape.gpus())].into_iter().collect(), cores: 0, mem_mib: 0 };
+        first.get_or_insert(never_within(state, tenant, &asks)?);
+    }
+    first.map(|hit| reason(state, hit))
 }
 
 /// What a tenant uses, with what the plan gives it.

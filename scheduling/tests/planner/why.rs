@@ -573,6 +573,29 @@ fn more_than_a_tenant_may_ever_use_never_starts() {
 }
 
 #[test]
+fn more_than_a_tenant_may_use_of_each_type_never_starts_also_while_gpus_are_busy() {
+    let mut site = Site::default();
+    site.join("n01", hgx("h100"));
+    site.tenant(SetTenant {
+        name: "infra".into(),
+        parent: Some(String::new()),
+        limit_by_type: Some([("h100".to_owned(), 4)].into()),
+        ..SetTenant::default()
+    });
+    submit(&mut site, gpus(8), 60 * MINUTE);
+    site.start();
+    let job = site.submit_for("infra", gpus(5), 0, &[]);
+    let warning = |site: &Site| {
+        let record = &site.state.jobs.get(&job).expect("it waits").value;
+        hopeless(&facts_of(&site.state), &mut Cache::default(), record).map(|reason| reason.to_string())
+    };
+    let wanted = "tenant \"infra\" may never use more than 4 h100 GPUs, and this job needs 5: it can't start";
+    assert_eq!((ask(&site, job).reason.to_string().as_str(), warning(&site).as_deref()), (wanted, Some(wanted)));
+    site.join("n02", hgx("a100"));
+    assert_eq!(warning(&site), None, "it may have these");
+}
+
+#[test]
 fn a_job_that_goes_first_and_has_no_limit_is_named() {
     let mut site = Site::default();
     site.join("n01", hgx("h100"));
