@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, ares};
+use crate::cluster::{Cluster, ares, skipped};
 
 /// `boards` has two FPGAs by an option, `cards` a capture card by the agent's file. Plain files stand for the device files.
 fn site() -> Cluster {
@@ -65,6 +65,29 @@ fn a_job_has_devices_of_its_own() {
     let told = ["\"fpgo\" is neither a device of a machine nor a license; known: capture, fpga", "ares license list"];
     cluster.ares(&unknown).refused(3, &told);
     cluster.ares(&["submit", "--device", "fpga:0", "--", "true"]).misused(&["is no TYPE:N"]);
+}
+
+/// Two devices that each machine has stand in for those of a site.
+#[test]
+fn devices_of_others_are_closed_beside_simulated_gpus_too() {
+    let mut cluster = Cluster::start();
+    let devices = ["--device", "type=one,file=/dev/full", "--device", "type=other,file=/dev/zero"];
+    cluster.agent("simulated", &[&["--gpus", "sim:hgx-h100"], &devices[..]].concat());
+    cluster.agent("real", &[]);
+    let means = |cluster: &Cluster, name: &str| {
+        let nodes = cluster.json(&["nodes"]);
+        let node = nodes.as_array().into_iter().flatten().find(|node| node["name"] == name);
+        node.map(|node| node["enforced"]["devices"].clone())
+    };
+    cluster.until("both have joined", |cluster| means(cluster, "simulated").and(means(cluster, "real")).is_some());
+    assert_eq!(means(&cluster, "simulated"), means(&cluster, "real"));
+    if means(&cluster, "real") == Some("open".into()) {
+        cluster.ares(&["nodes", "simulated"]).ok().shows(&["devices: open"]);
+        return skipped("devices_of_others_are_closed: no control group can close device files here");
+    }
+    let script = "head -c1 /dev/full | wc -c; head -c1 /dev/zero 2>/dev/null | wc -c";
+    let ran = cluster.ares(&["run", "--quiet", "--gpus", "1", "--device", "one", "--", "sh", "-c", script]).ok();
+    assert_eq!(ran.out, "1\n0\n");
 }
 
 #[test]

@@ -306,3 +306,12 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
         std::thread::sleep(Duration::from_millis(20));
     }
 }
+
+#[test]
+fn a_machine_holds_jobs_to_their_share_of_memory_if_it_is_told_to() {
+    let mut cluster = Cluster::start();
+    cluster.agent("strict", &["--limit-memory"]);
+    let much = "python3 -c \"import time; much = b'x' * (1100 << 20); time.sleep(60)\"";
+    let job = cluster.submit(&[], much);
+    cluster.ares(&["wait", &job]).code(137).says(&["OUT_OF_MEMORY", "all of its share", "--mem asks for more"]);
+}

@@ -338,7 +338,11 @@ impl State {
 
     fn starved(&self, lease: &Lease, rank: u32) -> String {
         let may_mib = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.shape.mem_mib_per_rank);
-        format!("rank {rank} used {} MiB of memory, and --mem allows {may_mib} MiB", lease.consumed.peak_mib)
+        let used = format!("rank {rank} used {} MiB of memory", lease.consumed.peak_mib);
+        match may_mib {
+            0 => format!("{used}, all of its share, to which its machine holds it: --mem asks for more"),
+            _ => format!("{used}, and --mem allows {may_mib} MiB"),
+        }
     }
 
     /// Ends a task and its job, and counts it in its array. The task's phase must be Ended already.

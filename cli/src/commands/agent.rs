@@ -53,8 +53,9 @@ pub struct Args {
     /// by them
     #[arg(long = "label", value_name = "NAME=VALUE")]
     labels: Vec<String>,
-    /// Devices beside GPUs, such as type=fpga,count=2,file=/dev/xdma{n},variable=FPGAS: jobs ask for them with --device fpga:1, and
-    /// find the numbers of theirs in the variable. In the file each is a table, `[[device]]`
+    /// Devices beside GPUs, such as type=fpga,file=/dev/xdma0,variable=FPGAS: jobs ask for them with --device fpga:1, and find the
+    /// numbers of theirs in the variable. With count=2 or more, an n in curly braces stands for each one's number in the file's name.
+    /// In the file of settings each is a table, `[[device]]`
     #[arg(long = "device", value_name = "type=TYPE,...")]
     devices: Vec<Declared>,
     /// Run all jobs as this user (the agent must be root) [default: in a secure cluster each job runs as its own user]
@@ -63,6 +64,9 @@ pub struct Args {
     /// Let jobs run as root: in an open cluster all, if the agent is root and no --run-as is given; in a secure one those of root
     #[arg(long)]
     allow_root_jobs: bool,
+    /// Hold jobs without --mem to the memory that is reserved for them, too: their GPUs' share of the machine, else 1GiB a process
+    #[arg(long)]
+    limit_memory: bool,
     /// How long the output and the directory of an attempt stay after its end, a day at least. Where the disk gets short they go
     /// earlier, the oldest first, but never on the day after their job's end
     #[arg(long, default_value = "30d", value_name = "TIME")]
@@ -236,6 +240,7 @@ fn serve(args: Args, global: Global) -> Result<(Left, Option<PathBuf>), Failure>
         cluster: cluster_id(&global)?.to_owned(),
         run_as: args.run_as,
         allow_root_jobs: args.allow_root_jobs,
+        limit_memory: args.limit_memory,
         insecure: args.insecure,
         keep_output,
         output_limit: output_limit.map(|mib| mib << 20),

@@ -74,11 +74,12 @@ fn row(node: &v1::Node) -> Row {
     }
 }
 
-/// The remark on a machine that keeps no job from the GPUs of others.
+/// The remark on a machine that keeps no job from the GPUs and devices of others.
 fn open_devices(node: &v1::Node) -> Option<String> {
     let is_open = node.enforced.get("devices").is_some_and(|means| means == "open");
     let has_gpus = !node.simulated && !node.gpus.is_empty();
-    (is_open && has_gpus).then(|| "devices: open (a job can use the GPUs of others)".to_owned())
+    let what = if has_gpus { Some("GPUs") } else { (!node.devices.is_empty()).then_some("devices") };
+    what.filter(|_| is_open).map(|what| format!("devices: open (a job can use the {what} of others)"))
 }
 
 /// Its devices beside GPUs: `fpga: 1/2 free, tpu: 4/4 free`.
@@ -397,6 +398,10 @@ mod tests {
         assert!(open_devices(&node("open", 1)).is_some_and(|told| told.starts_with("devices: open")));
         assert_eq!((open_devices(&node("open", 0)), open_devices(&node("cgroup2", 1))), (None, None));
         assert_eq!(open_devices(&v1::Node { simulated: true, ..node("open", 1) }), None);
+        let devices = [("fpga".to_owned(), v1::DeviceCount::default())].into();
+        assert!(
+            open_devices(&v1::Node { devices, ..node("open", 0) }).is_some_and(|told| told.contains("the devices of"))
+        );
     }
 
     #[test]

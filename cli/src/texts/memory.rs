@@ -17,10 +17,5 @@ pub fn next_mib(shape: &v1::Shape) -> u64 {
 /// The hint for such a job.
 pub fn hint(job: &v1::Job) -> Option<String> {
     let mib = next_mib(job.spec.as_ref()?.shape.as_ref()?);
-    (was_short(job) && mib > 0).then(|| {
-        format!(
-            "Submit it again with more, such as --mem {}, or without --mem: then nothing is limited.",
-            spelled_mib(mib)
-        )
-    })
+    (was_short(job) && mib > 0).then(|| format!("Submit it again with more, such as --mem {}.", spelled_mib(mib)))
 }

@@ -52,6 +52,10 @@ pub struct Enforced {
     files: BTreeMap<String, GpuFiles>,
     /// The GPUs are AMD's.
     is_amd: bool,
+    /// The GPUs have no device files.
+    is_simulated: bool,
+    /// The memory that is reserved for a job is its limit, also if it asked for none.
+    pub limits_shares: bool,
 }
 
 /// The directory for groups of v2: one in which memory can be limited, or at least this process's own.
@@ -61,8 +65,9 @@ pub fn base_v2(name: &str) -> Option<PathBuf> {
 }
 
 impl Enforced {
-    /// Tries the means out. `name`: unique among the agents of a machine; `v2`: as [`base_v2`] found it.
-    pub fn find(name: &str, v2: Option<PathBuf>, hardware: &Hardware) -> Self {
+    /// Tries the means out. `name`: unique among the agents of a machine; `v2`: as [`base_v2`] found it;
+    /// `has_devices`: beside its GPUs.
+    pub fn find(name: &str, v2: Option<PathBuf>, hardware: &Hardware, has_devices: bool) -> Self {
         let own = Own::find();
         let cpus: Vec<u32> = hardware.cpus_by_numa.iter().flatten().copied().collect();
         let base = |of: Resource, controller: &str| {
@@ -74,11 +79,12 @@ impl Enforced {
             name: name.to_owned(),
             memory: base(Resource::Memory, "memory"),
             cores: if cpus.is_empty() { None } else { base(Resource::Cores, "cpuset") },
-            // A simulated GPU has no device file.
-            devices: if hardware.simulated { None } else { base(Resource::Devices, "devices") },
+            devices: if hardware.simulated && !has_devices { None } else { base(Resource::Devices, "devices") },
             binds: !cpus.is_empty(),
             files: hardware.files.clone(),
             is_amd: !hardware.rocr.is_empty(),
+            is_simulated: hardware.simulated,
+            limits_shares: false,
         }
     }
 
@@ -105,9 +111,13 @@ impl Enforced {
             };
             Some(Group { of, is_v2: *is_v2, path })
         };
-        let devices = if self.devices.is_some() { self.closed(&lease.gpu_uuids) } else { Vec::new() };
+        let closes = self.devices.is_some() && !self.is_simulated;
+        let devices = if closes { self.closed(&lease.gpu_uuids) } else { Vec::new() };
         Limits {
-            mem_mib: lease.mem_limit_mib,
+            mem_mib: match lease.mem_limit_mib {
+                0 if self.limits_shares => lease.mem_mib / u64::from(lease.ranks.max(1)),
+                asked => asked,
+            },
             must_close: numbered && !lease.gpu_uuids.is_empty() && !devices.is_empty(),
             devices,
             groups: all.into_iter().filter_map(group).collect(),

@@ -123,6 +123,8 @@ pub struct Options {
     pub run_as: Option<String>,
     /// Jobs may run as root.
     pub allow_root_jobs: bool,
+    /// Jobs that ask for no memory are held to their share of it.
+    pub limit_memory: bool,
     /// The user accepts a listener on a non-loopback address without TLS.
     pub insecure: bool,
     /// The command that starts a shim; the rank's directory is appended.
@@ -176,6 +178,7 @@ impl Options {
             cluster: String::new(),
             run_as: None,
             allow_root_jobs: false,
+            limit_memory: false,
             insecure: false,
             shim: vec!["/proc/self/exe".into(), "shim".into()],
             containment: None,

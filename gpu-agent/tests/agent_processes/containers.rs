@@ -283,7 +283,7 @@ impl Drop for Image {
 async fn a_job_of_podman_keeps_its_user_its_limits_and_its_grace() {
     const NOBODY: u32 = 65_534;
     let Some(image) = Image::import() else {
-        eprintln!("SKIPPED: a_job_of_podman: podman, or a static busybox for its image, does not work here");
+        eprintln!("SKIPPED: a_job_of_podman: needs root, and apt install podman runc busybox-static");
         return;
     };
     let leader = Leader::start().await;

@@ -415,7 +415,8 @@ impl Machine {
         let base = base_v2(&of_groups);
         let containment = rights::containment(options, base.as_deref(), &of_groups)?;
         say_containment(&containment);
-        let enforced = Enforced::find(&of_groups, base, &hardware);
+        let mut enforced = Enforced::find(&of_groups, base, &hardware, !devices.facts().is_empty());
+        enforced.limits_shares = options.limit_memory;
         Ok(Self { name, hardware, devices, backend, accounts, no_jobs, containment, enforced })
     }
 
