@@ -7,7 +7,7 @@ use proto::rpc::Caller;
 use proto::{Failure, Rpc, Secret, error, reason};
 use scheduling::reason::span;
 use statemachine::command::Command;
-use statemachine::people::{ACCOUNTS, ROOT};
+use statemachine::people::{ACCOUNTS, NEWCOMERS, ROOT};
 use statemachine::record::Role;
 use statemachine::sight::Reader;
 use statemachine::{Cmd, JobId, Outcome, State, Token};
@@ -96,6 +96,14 @@ pub(crate) fn explained(refusal: Status, person: Option<&Person>) -> Status {
     }
 }
 
+/// An admin whom people can ask. The package's account founds its clusters, and is no person.
+fn an_admin(state: &State) -> &str {
+    const SERVICE: &str = "ares";
+    let admins = state.people.iter().filter(|(_, person)| person.role == Role::Admin);
+    let mut admins = admins.map(|(name, _)| name.as_str());
+    admins.find(|name| ![NEWCOMERS, ROOT, SERVICE].contains(name)).unwrap_or("root on a replica's machine")
+}
+
 /// `a user`, `an operator`.
 fn one(role: Role) -> String {
     let article = if role >= Role::Operator { "an" } else { "a" };
@@ -165,7 +173,7 @@ impl Shown {
             return Err(login("the call shows no token, and comes from no account of a replica's machine".to_owned()));
         };
         if *is_system && !state.people.contains(&name.to_string()) {
-            let admin = state.an_admin();
+            let admin = an_admin(state);
             let what =
                 format!("{name} is a system account, which has no role unless an admin, such as {admin}, gives it one");
             return Err(login(what));
@@ -279,7 +287,7 @@ pub(crate) fn judge(rpc: Rpc, shown: &Shown, state: &State, now_ms: u64) -> Resu
     let is = if person.role == Role::None { "without a role here".to_owned() } else { one(person.role) };
     let way = match state.role_of(&person.name) >= needed {
         true => person.by.more().to_owned(),
-        false => format!("and {} can make you one", state.an_admin()),
+        false => format!("and {} can make you one", an_admin(state)),
     };
     Err(error::refusal(reason::ROLE_NEEDED, format!("you are {person}, {is}; this takes {}, {way}", one(needed))))
 }
@@ -314,7 +322,13 @@ mod tests {
             role: Role::Viewer,
             lasts_ms: HOUR_MS,
         });
-        let bodies = [set("root", Role::Admin), set("oscar", Role::Operator), set("mallory", Role::None), create];
+        let bodies = [
+            set("root", Role::Admin),
+            set("ares", Role::Admin),
+            set("oscar", Role::Operator),
+            set("mallory", Role::None),
+            create,
+        ];
         let cmds = bodies.map(|body| Cmd { request: None, actor: "root".into(), body }).into();
         let entry = Entry { level: LEVEL, clock_ms: 1, wall_ms: 1_700_000_000_000, salt: 9, cmds };
         let outcomes = state.apply(&entry).expect("a known level");
@@ -366,7 +380,10 @@ mod tests {
         assert!(late.message().contains("\"grafana\" ended"), "{late}");
         let said = |rpc| judge(rpc, &by_token(), &state, 2).expect_err("a viewer's").message().to_owned();
         let alice = "you are alice (by the token \"grafana\"), a viewer; this takes";
-        assert_eq!(said(Rpc::ClusterSetNodeAdmin), format!("{alice} an operator, and root can make you one"));
+        assert_eq!(
+            said(Rpc::ClusterSetNodeAdmin),
+            format!("{alice} an operator, and root on a replica's machine can make you one")
+        );
         assert_eq!(said(Rpc::JobsSubmitJob), format!("{alice} a user, as you are without this token"));
     }
 

@@ -95,7 +95,8 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
         fs::set_permissions(dir, Permissions::from_mode(0o755))?;
     }
     if std::os::unix::net::UnixStream::connect(socket).is_ok() {
-        return Err(io::Error::new(ErrorKind::AddrInUse, "another gate answers there"));
+        let what = "another gate answers there; it takes over a new invitation when it starts again: systemctl restart ares-gate";
+        return Err(io::Error::new(ErrorKind::AddrInUse, what));
     }
     if fs::symlink_metadata(socket).is_ok_and(|found| found.file_type().is_socket()) {
         fs::remove_file(socket)?;

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use evidence::{Counterexample, Counts, Judgement};
 use proto::v1::audit_client::AuditClient;
-use proto::{Client, v1};
+use proto::{Client, Identity, reason, v1};
 use serde_json::json;
 use tokio::task::JoinSet;
+use trust::AccessToken;
 
 use crate::Global;
 use crate::connect::calls::leader_status;
-use crate::connect::{answer_of, client, runtime};
+use crate::connect::{answer_of, client, login, runtime, servers, tls, users_ca};
 use crate::exit::{FAILURE, Failure, Outcome, UNAVAILABLE};
 use crate::output::{self, Format, Row};
 
@@ -31,6 +32,9 @@ pub struct Args {
 
 /// A replica with a million jobs needs some seconds.
 const JUDGED_WITHIN: Duration = Duration::from_secs(120);
+/// How often a replica is asked that does not know the token: a follower learns of a new one a moment after the leader.
+const TRIES: u32 = 10;
+const AGAIN: Duration = Duration::from_millis(200);
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.history {
@@ -44,7 +48,8 @@ type Answer = (v1::Member, Result<v1::VerifyStateReply, proto::Error>);
 
 fn verify_cluster(global: &Global) -> Outcome {
     let client = client(global)?;
-    let answers = runtime()?.block_on(ask_all(&client))?;
+    let has_token = login::token(&servers(global)?, users_ca()?)?.is_some();
+    let answers = runtime()?.block_on(ask_all(&client, has_token))?;
     output::rows(global.output, &HEADS, answers.iter().map(row).collect());
     let pass = verdict(&answers)?;
     if matches!(global.output, Format::Table) {
@@ -87,18 +92,55 @@ const KEEP_EVIDENCE: &str =
     "keep the replicas' directories, and report it with ares history export: this must not happen";
 
 /// Marks a point of the log, and asks every member to check its state there.
-async fn ask_all(client: &Client) -> Result<Vec<Answer>, Failure> {
+async fn ask_all(client: &Client, has_token: bool) -> Result<Vec<Answer>, Failure> {
     let request_id = proto::request_id();
     client.mark_state(v1::MarkStateRequest { request_id: request_id.clone() }).await?;
     let members = leader_status(client).await?.members;
+    let request = v1::VerifyStateRequest { request_id };
+    if has_token || !client.is_encrypted() || members.len() == 1 {
+        return ask_each(client, members, &request).await;
+    }
+    // An account is known to the replica on its machine alone.
+    let (known, name) = with_token(client).await?;
+    let answers = ask_each(&known, members, &request).await;
+    // Otherwise it ends by itself.
+    let _ = client.revoke_token(v1::RevokeTokenRequest { request_id: proto::request_id(), name }).await;
+    answers
+}
+
+/// A client that each replica knows as the same person, and the name of its new token.
+async fn with_token(client: &Client) -> Result<(Client, String), Failure> {
+    let failed = |error: String| Failure::new(FAILURE, error);
+    let secret = trust::draw_secret().map_err(|error| failed(error.to_string()))?;
+    let request = v1::CreateTokenRequest {
+        request_id: proto::request_id(),
+        secret_hash: trust::hash(secret.as_bytes()).to_vec().into(),
+        lasts_ms: 2 * JUDGED_WITHIN.as_secs() * 1_000,
+        ..Default::default()
+    };
+    let made = client.create_token(request).await?;
+    let token = AccessToken::new(made.ca.parse().map_err(failed)?, secret);
+    let identity = Identity::default().trusting(tls(Some(token.ca))?).holding(&token);
+    Ok((Client::new(client.servers(), identity), made.token.unwrap_or_default().name))
+}
+
+async fn ask_each(
+    client: &Client,
+    members: Vec<v1::Member>,
+    request: &v1::VerifyStateRequest,
+) -> Result<Vec<Answer>, Failure> {
     let mut asked = JoinSet::new();
     for member in members {
-        let transport = client.transport(&member.api_addr)?;
-        let request = v1::VerifyStateRequest { request_id: request_id.clone() };
+        let (mut replica, request) = (AuditClient::new(client.transport(&member.api_addr)?), request.clone());
         asked.spawn(async move {
-            let call = async { AuditClient::new(transport).verify_state(request).await };
-            let answer = answer_of(&member.api_addr, JUDGED_WITHIN, call).await;
-            (member, answer)
+            let mut tries = 1;
+            loop {
+                match answer_of(&member.api_addr, JUDGED_WITHIN, replica.verify_state(request.clone())).await {
+                    Err(error) if error.reason() == reason::LOGIN_NEEDED.name && tries < TRIES => tries += 1,
+                    answer => return (member, answer),
+                }
+                tokio::time::sleep(AGAIN).await;
+            }
         });
     }
     let mut answers = asked.join_all().await;

@@ -11,6 +11,7 @@ pub mod times;
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, TcpListener, ToSocketAddrs};
+use std::path::Path;
 use std::sync::Once;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use trust::{AccessToken, Ca, Tls};
 
 use crate::exit::{FAILURE, Failure};
 use crate::global::Global;
+use crate::service::Service;
 use crate::settings::{self, Key, Settings};
 
 /// The address to ask if none is named.
@@ -125,10 +127,20 @@ pub fn servers(global: &Global) -> Result<Vec<String>, Failure> {
         let kept = Settings::load()?;
         servers = match kept.get(Key::Server) {
             Some(kept) => named(&mut kept.split(',')),
-            None => named(&mut gate::servers()?.unwrap_or_else(default_server).split(',')),
+            None => match gate::servers()? {
+                Some(servers) => named(&mut servers.split(',')),
+                None => vec![own_replica(&Service::Server.file()).unwrap_or_else(|| default_server().to_owned())],
+            },
         };
     }
     servers.iter().map(|server| address(server)).collect()
+}
+
+/// The address of the replica whose service has this file. Root and the service's account can read it.
+fn own_replica(file: &Path) -> Option<String> {
+    let env = std::fs::read_to_string(Service::Server.directory(file)?.join("env")).ok()?;
+    let servers = env.lines().find_map(|line| line.strip_prefix("export ARES_SERVER="))?;
+    servers.split(',').next().map(str::to_owned)
 }
 
 /// The default, with a warning if the user's settings may have named another one.
@@ -231,6 +243,17 @@ pub fn user() -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_replica_of_this_machine_is_found_by_the_file_of_its_service() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let file = dir.path().join("server.toml");
+        assert_eq!(own_replica(&file), None);
+        std::fs::write(&file, format!("dir = {:?}\n", dir.path())).expect("written");
+        assert_eq!(own_replica(&file), None, "the package is on each machine, and a replica on few");
+        std::fs::write(dir.path().join("env"), "export ARES_SERVER=10.0.0.5:7401,10.0.0.6:7401\n").expect("written");
+        assert_eq!(own_replica(&file).as_deref(), Some("10.0.0.5:7401"));
+    }
 
     #[test]
     fn an_address_is_host_and_port() {

@@ -72,6 +72,11 @@ impl Service {
         if mistakes.is_empty() { Ok(remarks) } else { Err(mistakes) }
     }
 
+    /// The directory that this file of the service names, if the user may read it.
+    pub fn directory(self, path: &Path) -> Option<PathBuf> {
+        File::scan(path, path, self).ok()?.0.directory()
+    }
+
     /// The service's command, with the options of every command.
     fn command(self) -> clap::Command {
         let mut all = Cli::command();
