@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use crate::cluster::{Cluster, ares, run};
+use crate::cluster::{Cluster, ares, run, skipped};
 
 const USERS: [(&str, u32); 2] = [("alice", 52_001), ("bob", 52_002)];
 /// Names, inside the namespace, a directory that every user may enter, with the binary.
@@ -40,7 +40,7 @@ fn each_job_runs_as_its_user_and_only_that_one_reads_its_output() {
     match command.status() {
         Ok(status) if status.success() => {}
         Ok(status) if !matches!(status.code(), Some(1 | 77)) => panic!("it failed in the namespace: {status}"),
-        skipped => eprintln!("SKIPPED: each_job_runs_as_its_user: needs root and mount namespaces: {skipped:?}"),
+        other => skipped(&format!("each_job_runs_as_its_user: needs root and mount namespaces: {other:?}")),
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::cluster::{Cluster, Running, ares};
+use crate::cluster::{Cluster, Running, ares, skipped};
 
 /// The agent's own tests use it, too.
 const PODMAN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../gpu-agent/tests/agent_processes/podman.sh");
@@ -14,7 +14,7 @@ const PODMAN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../gpu-agent/tests/ag
 fn a_job_with_an_image_waits_for_a_machine_that_runs_containers_and_for_the_image() {
     let can = Command::new("unshare").args(["--mount", "bash", "-c", "command -v pivot_root"]).output();
     if !can.is_ok_and(|output| output.status.success()) {
-        eprintln!("SKIPPED: a_job_with_an_image: a test can't change its root here");
+        skipped("a_job_with_an_image: a test can't change its root here");
         return;
     }
     let mut cluster = Cluster::start();

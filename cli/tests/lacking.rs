@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
 use crate::accounts::with;
-use crate::cluster::{Cluster, ares};
+use crate::cluster::{Cluster, ares, skipped};
 use crate::start::in_dir;
 
 const GPUS: [&str; 2] = ["--gpus", "sim:dgx1-v100"];
@@ -24,7 +24,7 @@ fn jobs_run_where_their_directory_is() {
         command
     };
     if !hidden(&["true"]).status().is_ok_and(|status| status.success()) {
-        eprintln!("SKIPPED: jobs_run_where_their_directory_is: needs root and mount namespaces");
+        skipped("jobs_run_where_their_directory_is: needs root and mount namespaces");
         return;
     }
     cluster.agent("n1", &GPUS);

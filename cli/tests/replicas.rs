@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use crate::cluster::{Cluster, ares, processes, run};
+use crate::cluster::{Cluster, ares, processes, run, skipped};
 
 const PORTS: [&str; 4] = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
 
@@ -39,7 +39,7 @@ fn a_check_misses_replicas_that_were_removed() {
 #[test]
 fn a_replica_in_memory_says_so() {
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else {
-        return eprintln!("SKIPPED: needs a tmpfs at /dev/shm");
+        return skipped("needs a tmpfs at /dev/shm");
     };
     let mut cluster = Cluster::start();
     let mut command = ares(&["server", "--bootstrap", "--dir"]);

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use crate::cluster::{Cluster, Ran, Running, account, ares, run};
+use crate::cluster::{Cluster, Ran, Running, account, ares, run, skipped};
 
 const FLAGS: [&str; 5] = ["--name", "gpus", "--allow-root-jobs", "--gpus", "sim:dgx1-v100"];
 
@@ -55,6 +55,11 @@ fn machines_join_a_secure_cluster_by_invitation() {
     cluster.agent("cores", &[]);
     cluster.until("it is ready", |cluster| cluster.json(&["nodes"]).as_array().is_some_and(|nodes| nodes.len() == 2));
 
+    // Replicas on other machines would not know the account: it shows them a token of its own, which does not stay.
+    cluster.ares(&["verify"]).ok().shows(&["PASS: all invariants hold on 3 replicas"]);
+    cluster.ares(&["audit"]).ok().shows(&[&format!("token {}-", account()), "revoked"]);
+    assert_eq!(cluster.json(&["token", "list"]).as_array().map(Vec::len), Some(0));
+
     // On their own machine replicas and agents take plaintext, as earlier releases send it.
     for server in &cluster.servers {
         let mut plain = ares(&["run", "--quiet", "--", "echo", "plain"]);
@@ -70,6 +75,28 @@ fn machines_join_a_secure_cluster_by_invitation() {
     for name in ["r0", "r1", "r2", "gpus"] {
         let log = std::fs::read_to_string(cluster.path(name).with_extension("log")).expect("a log");
         assert!(!log.contains(&cluster.token) && !log.contains(&invitation[invitation.len() - 32..]), "{name}: {log}");
+    }
+}
+
+#[test]
+fn a_cluster_that_is_founded_beyond_loopback_is_secure_unless_it_is_told_otherwise() {
+    let apart = || {
+        let mut command = std::process::Command::new("unshare");
+        command.args(["--net", "--map-root-user"]);
+        command
+    };
+    if !apart().arg("true").status().is_ok_and(|status| status.success()) {
+        return skipped("a_cluster_that_is_founded_beyond_loopback: no network namespace can be made here");
+    }
+    let mut cluster = Cluster::start();
+    assert!(cluster.ca.is_empty(), "on loopback it is open, as scripts for the first release expect");
+    for (name, flags) in [("secure", &[] as &[&str]), ("open", &["--insecure"])] {
+        let (dir, mut command) = (cluster.path(name), apart());
+        command.args([env!("CARGO_BIN_EXE_ares"), "server", "--bootstrap", "--advertise", "head"]);
+        command.args(["--listen", "0.0.0.0:0", "--peer-listen", "0.0.0.0:0", "--dir"]).arg(&dir).args(flags);
+        cluster.machine(name, command);
+        cluster.until("it serves", |_| dir.join("env").is_file());
+        assert_eq!(dir.join("ca.key").exists(), name == "secure");
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::{Cluster, SOON, ares, processes};
+use crate::cluster::{Cluster, SOON, ares, processes, skipped};
 
 /// A control group of the test's own, as systemd makes one for each service.
 struct Unit(PathBuf);
@@ -111,7 +111,7 @@ fn end(cluster: &Cluster, job: &str, notes: &Path) {
 #[test]
 fn jobs_outlive_their_agents_service_with_kill_mode_process() {
     let Some(unit) = Unit::make() else {
-        eprintln!("SKIPPED: jobs_outlive_their_agents_service: no control group can be made here, that needs root");
+        skipped("jobs_outlive_their_agents_service: no control group can be made here, that needs root");
         return;
     };
     let mut cluster = Cluster::start();

@@ -373,3 +373,8 @@ impl Ran {
         assert!(ran.out.is_empty(), "{ran:?}");
     }
 }
+
+/// Says that a test can't run on this machine. What `eprintln!` prints is shown only of tests that fail.
+pub fn skipped(why: &str) {
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("SKIPPED: {why}\n").as_bytes());
+}
