@@ -116,7 +116,9 @@ fn a_secure_cluster_gets_another_ca_and_join_token() {
     cluster.until_state(&caller, "RUNNING");
     cluster.ares(&["token", "create", "--name", "leaked", "--expires", "1h"]).ok();
     let dir = cluster.path("r0").display().to_string();
-    run(cluster.command(&["cluster", "rotate", "--dir", &dir, "--timeout", "30"])).ok().says(&["ares login again"]);
+    run(cluster.command(&["cluster", "rotate", "--dir", &dir, "--timeout", "30"]))
+        .ok()
+        .says(&["ares login again", "Save a new copy"]);
     cluster.ares(&["nodes", "--timeout", "3"]).refused(6, &["not of cluster CA", "ares login"]);
 
     // The agent's service may name the CA and the join token of before.

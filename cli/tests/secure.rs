@@ -90,7 +90,7 @@ fn a_cluster_that_is_founded_beyond_loopback_is_secure_unless_it_is_told_otherwi
     }
     let mut cluster = Cluster::start();
     assert!(cluster.ca.is_empty(), "on loopback it is open, as scripts for the first release expect");
-    for (name, flags) in [("secure", &[] as &[&str]), ("open", &["--insecure"])] {
+    for (name, flags) in [("secure", &[] as &[&str]), ("open", &["--insecure"][..])] {
         let (dir, mut command) = (cluster.path(name), apart());
         command.args([env!("CARGO_BIN_EXE_ares"), "server", "--bootstrap", "--advertise", "head"]);
         command.args(["--listen", "0.0.0.0:0", "--peer-listen", "0.0.0.0:0", "--dir"]).arg(&dir).args(flags);
@@ -243,7 +243,7 @@ fn a_copy_of_a_secure_cluster_goes_on_with_its_key_or_by_an_explicit_word() {
 
     let dir = cluster.path("restored").display().to_string();
     let next = format!("cp OLD_DIR/ca.key '{dir}/ca.key'");
-    restore(&dir, &[]).ok().shows(&[&next, "New jobs have ids from "]);
+    restore(&dir, &[]).ok().shows(&[&next, "New jobs have ids from ", "revoked or shut out since"]);
     let start = ["server", "--dir", &dir];
     run(ares(&start)).refused(1, &["goes on from a secure cluster", &next, "--open"]);
     // Whatever else is lost, its state tells.

@@ -20,6 +20,7 @@ use trust::{Invitation, Key, Role, Tls};
 use crate::connect::{address, is_loopback, runtime};
 use crate::daemon::{INVITED, admitted, agent_failure, gate, replica_failure};
 use crate::exit::{FAILURE, Failure, Outcome, in_one_line};
+use crate::service::Service;
 use crate::{Cli, Global, owner};
 
 #[derive(Debug, clap::Args)]
@@ -32,22 +33,24 @@ pub struct Args {
     /// What ares invite printed
     #[arg(value_name = "INVITATION")]
     invitation: Secret,
-    /// This machine's own directory [default: /var/lib/ares, for a replica /var/lib/ares-replica, for a gate /var/lib/ares-gate]
+    /// This machine's own directory [default: the one in the service's file in /etc/ares, whose other settings an agent then takes, too; else
+    /// /var/lib/ares, for a replica /var/lib/ares-replica, for a gate /var/lib/ares-gate]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// Options of ares agent, ares server or ares gate, such as --run-as USER
+    /// Options of ares agent, ares server or ares gate, such as --name NAME or --run-as USER
     #[arg(last = true, value_name = "OPTIONS")]
     options: Vec<OsString>,
 }
 
-pub fn run(args: Args, _: Global) -> Outcome {
+pub fn run(mut args: Args, _: Global) -> Outcome {
     let at = address(&args.at)?;
     let invitation: Invitation = args.invitation.expose().parse().map_err(|error: String| Failure::usage(error))?;
     let mut next = Command::new(std::env::current_exe()?);
     next.env_remove("ARES_SERVER").env_remove("ARES_CLUSTER").env_remove("ARES_CA").env_remove("ARES_JOIN_TOKEN");
     match invitation.role {
         Some(Role::Agent) => {
-            let dir = args.dir.unwrap_or_else(|| "/var/lib/ares".into());
+            let dir = args.dir.or_else(|| as_the_service(&Service::Agent.file(), &mut args.options));
+            let dir = dir.unwrap_or_else(|| "/var/lib/ares".into());
             check("agent", &dir, &args.options)?;
             identity::refuse_replicas(&dir).map_err(|error| agent_failure(error.into(), &dir))?;
             let kept = admission::kept(&dir).map_err(|error| agent_failure(error, &dir))?;
@@ -63,7 +66,8 @@ pub fn run(args: Args, _: Global) -> Outcome {
             next.args(["agent", "--dir"]).arg(dir).args(args.options);
         }
         Some(Role::Replica) => {
-            let dir = args.dir.unwrap_or_else(|| "/var/lib/ares-replica".into());
+            let dir = args.dir.or_else(|| Service::Server.directory(&Service::Server.file()));
+            let dir = dir.unwrap_or_else(|| "/var/lib/ares-replica".into());
             let own = names::outward(Ipv4Addr::UNSPECIFIED.into()).filter(|_| !is_loopback(&at));
             let own = own.unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST));
             let is_given = |option: &str| {
@@ -98,6 +102,15 @@ pub fn run(args: Args, _: Global) -> Outcome {
     }
     let error = next.exec();
     Err(Failure::new(FAILURE, format!("ares does not start again: {error}")))
+}
+
+/// The directory that the file of the agent's service names. The agent then gets that file, so that it joins as the machine that the
+/// service will be.
+fn as_the_service(file: &Path, options: &mut Vec<OsString>) -> Option<PathBuf> {
+    let is_config = |option: &OsString| option.to_string_lossy().split('=').next() == Some("--config");
+    let dir = Service::Agent.directory(file).filter(|_| !options.iter().any(is_config))?;
+    options.extend(["--config".into(), file.into()]);
+    Some(dir)
 }
 
 /// A mistake in the options of the command that this process is to become must use up no invitation, and leave nothing in
@@ -153,4 +166,20 @@ fn key(dir: &Path) -> Result<Key, Failure> {
         let what = format!("{}: {error}", path.display());
         Failure::new(FAILURE, &what).advise(owner::advice(dir, &what).unwrap_or_default())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_joins_with_the_directory_and_the_settings_of_its_service() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (file, mut options) = (dir.path().join("agent.toml"), Vec::new());
+        assert_eq!((as_the_service(&file, &mut options), options.len()), (None, 0));
+        fs::write(&file, "dir = \"/data/ares\"\nname = \"g8\"\n").expect("written");
+        assert_eq!(as_the_service(&file, &mut options), Some("/data/ares".into()));
+        assert_eq!(options, ["--config".as_ref(), file.as_os_str()]);
+        assert_eq!((as_the_service(&file, &mut options), options.len()), (None, 2), "a file that was named counts");
+    }
 }

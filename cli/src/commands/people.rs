@@ -75,6 +75,9 @@ fn list(global: &Global) -> Outcome {
     output::rows(global.output, &["NAME", "ROLE"], rows.collect());
     if global.output == Format::Table {
         eprintln!("The role of all others is {}. You are {}, with the role {}.", reply.newcomers, you.name, you.role);
+        if reply.people.iter().any(|person| person.name == you.name && person.role != you.role) {
+            eprintln!("The pass or token with which you call gives no more; one of ares login has your whole role.");
+        }
     }
     Ok(ExitCode::SUCCESS)
 }

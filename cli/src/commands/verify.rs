@@ -135,7 +135,8 @@ async fn ask_each(
         asked.spawn(async move {
             let mut tries = 1;
             loop {
-                match answer_of(&member.api_addr, JUDGED_WITHIN, replica.verify_state(request.clone())).await {
+                let answer = answer_of(&member.api_addr, JUDGED_WITHIN, replica.verify_state(request.clone())).await;
+                match answer {
                     Err(error) if error.reason() == reason::LOGIN_NEEDED.name && tries < TRIES => tries += 1,
                     answer => return (member, answer),
                 }

@@ -53,6 +53,13 @@ pub fn next(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
         false => agents(&restored.peer.api_addr, restored.keeps_token),
     });
     lines.push(format!("Other replicas join it, each with an empty directory: {}.", joins(is_secure)));
+    if is_secure {
+        lines.push(
+            "It has the join token, the access tokens and the machines of that time, also those that were revoked or shut out since. If there \
+             are any, type ares cluster rotate once it runs."
+                .to_owned(),
+        );
+    }
     lines.push(format!(
         "New jobs have ids from {} on, since the old cluster may have given out lower ones that this one does not know.",
         restored.next_job

@@ -68,7 +68,8 @@ pub fn rotate(args: Args, global: &Global) -> Outcome {
     go(&args.dir, &RenewRequest { replaces, act: true, ..look }, global)?;
     eprintln!(
         "The old CA, join token and access tokens open nothing any more. Users type ares login again, programs need new tokens (ares token \
-         create), and machines where people log in new invitations (ares invite --login)."
+         create), and machines where people log in new invitations (ares invite --login). Save a new copy of the cluster: earlier \
+         ones would bring the old tokens back."
     );
     Ok(ExitCode::SUCCESS)
 }
