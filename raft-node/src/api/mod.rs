@@ -24,7 +24,7 @@ mod people;
 mod permits;
 pub mod refusals;
 mod relay;
-mod renew;
+pub mod renew;
 mod reports;
 pub mod requests;
 mod reservations;
