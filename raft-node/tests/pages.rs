@@ -84,6 +84,9 @@ async fn pages_of_large_jobs_hold_fewer() {
         }
     }
     assert!(jobs.is_empty() && (3..=9).contains(&pages), "{} left, {pages} pages", jobs.len());
+    let brief = v1::ListJobsRequest { brief: true, ..Default::default() };
+    let reply = api.list_jobs(Request::new(brief)).await.expect("listed").into_inner();
+    assert_eq!((reply.jobs.len(), reply.next_page.as_str()), (90, ""), "without their commands all fit one page");
     group.stop_all().await;
 }
 

@@ -11,6 +11,6 @@ mod words;
 pub use found::{Found, Jobs, Target, none_named, spans};
 pub use job::{JobRef, OneJob};
 pub use listed::{Chosen, Selection, ended, states};
-pub use pages::{PAGE, each_page};
+pub use pages::{LONG_PAGE, PAGE, each_page};
 pub use tasks::{Tasks, UNSTARTED};
 pub use words::Word;

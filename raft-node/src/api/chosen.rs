@@ -17,7 +17,7 @@ pub(super) struct List<'a> {
     pub filter: v1::JobFilter,
     /// Ended jobs, too.
     pub ended: bool,
-    /// Without the commands of ended jobs.
+    /// Without the jobs' commands.
     pub brief: bool,
 }
 

@@ -29,6 +29,8 @@ use pages::Cursor;
 
 /// Jobs of one page, by default and at most. A job with its command takes ~1 KiB, and a reply holds about 4 MiB.
 const PAGE: usize = 1_000;
+/// The most of a page without commands.
+const BRIEF_PAGE: usize = 20_000;
 /// Updates that may wait for a slow watcher.
 const WATCH_BUFFER: usize = 4;
 /// Shortest time between two updates for a watcher.
@@ -143,7 +145,8 @@ impl v1::jobs_server::Jobs for Api {
     async fn list_jobs(&self, request: Request<v1::ListJobsRequest>) -> Result<Response<v1::ListJobsReply>, Status> {
         let (person, request) = requests::opened(request);
         let state = self.read(request.read).await?;
-        let limit = if request.limit == 0 { PAGE } else { (request.limit as usize).min(PAGE) };
+        let most = if request.brief { BRIEF_PAGE } else { PAGE };
+        let limit = if request.limit == 0 { PAGE } else { (request.limit as usize).min(most) };
         let v1::ListJobsRequest { ended, brief, .. } = request;
         let filter = request.filter.unwrap_or_default();
         let list = List { state: &state, reader: person.as_ref(), filter, ended, brief };

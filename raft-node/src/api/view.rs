@@ -34,10 +34,21 @@ pub fn live(
     reasons: &mut Explainer<'_>,
     tables: &Tables,
 ) -> Option<v1::Job> {
+    live_with(state, reader, (id, state.body(id)), reasons, tables)
+}
+
+/// The same with its body, or without.
+pub fn live_with(
+    state: &State,
+    reader: Option<&Person>,
+    (id, body): (JobId, Option<&Body>),
+    reasons: &mut Explainer<'_>,
+    tables: &Tables,
+) -> Option<v1::Job> {
     let job = state.jobs.get(&id)?;
     let view = state.job_view(id)?;
     let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
-    let mut shown = shown(state, reader, id, job, state.body(id), task);
+    let mut shown = shown(state, reader, id, job, body, task);
     shown.state = view.task.state.name().to_owned();
     shown.ending = view.task.ending.map(|kind| kind.name().to_owned()).unwrap_or_default();
     shown.attempt = view.task.attempt;

@@ -15,7 +15,7 @@ use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
 use crate::output::{self, Asked, Row};
 use crate::progress::Progress;
-use crate::selectors::{Chosen, PAGE, Selection, ended};
+use crate::selectors::{Chosen, LONG_PAGE, Selection, ended};
 use crate::texts::usage::{Sum, hours};
 use crate::values::{since_ms, until_ms};
 use crate::words::counted;
@@ -84,13 +84,14 @@ pub fn run(wanted: &Wanted, global: &Global) -> Outcome {
         let mut request = v1::ListJobsRequest {
             read: read_mode(wanted.stale),
             ended: true,
-            limit: PAGE,
             filter: Some(chosen.filter.clone()),
             brief: true,
             ..Default::default()
         };
         let (mut listed, mut progress) = (Listed::new(global.asked, wanted.by), Progress::new());
         let more = loop {
+            // One job more than is shown tells whether there are more.
+            request.limit = LONG_PAGE.min(u32::try_from(left + 1).unwrap_or(u32::MAX));
             let reply = client.list_jobs(&request).await?;
             let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
             let mut jobs: Vec<v1::Job> = reply.jobs.into_iter().filter(|job| chosen.has(job)).collect();

@@ -40,16 +40,17 @@ pub struct Record {
 
 impl Record {
     pub fn of(job: &v1::Job) -> Self {
-        let (spec, ran) = (job.spec.clone().unwrap_or_default(), Ran::of_ended(job));
+        let (name, tenant) = job.spec.as_ref().map(|spec| (spec.name.clone(), spec.tenant.clone())).unwrap_or_default();
+        let ran = Ran::of_ended(job);
         let exit = job.result.as_ref().filter(|result| result.has_exit).and_then(|result| result.exit.as_ref());
         let (is_task, is_array) = (job.array_job_id != 0, job.array.is_some());
         Self {
             id: job.id,
             array_job: is_task.then_some(job.array_job_id),
             array_index: is_task.then_some(job.array_index),
-            name: spec.name,
+            name,
             user: job.user.clone(),
-            tenant: spec.tenant,
+            tenant,
             state: job.state.clone(),
             exit_code: exit.filter(|exit| exit.signal == 0).map(|exit| exit.code),
             signal: exit.map(|exit| exit.signal).filter(|signal| *signal > 0),

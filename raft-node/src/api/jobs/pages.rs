@@ -17,14 +17,15 @@ use statemachine::storage::HistoryKey;
 use statemachine::{JobId, State, TaskKey, Token};
 use tonic::Status;
 
+use super::PAGE;
 use crate::api::chosen::List;
 use crate::api::history::Unread;
 use crate::api::{Api, REPLY_BYTES, attached, view};
 
 /// Jobs that a page begins with: their size tells how many more fit.
 const FIRST: usize = 16;
-/// For a list with a filter: jobs that are looked at in one go, about, and the time after which a page ends with what was
-/// found.
+/// Jobs that are looked at in one go, about, and the time after which a long page, or one of a list with a filter, ends
+/// with what was found.
 const LOOKS_AT: usize = 4_096;
 const LOOKS_FOR: Duration = Duration::from_millis(50);
 /// Bytes of an invalid page token that the error shows.
@@ -47,7 +48,13 @@ impl Api {
             false => self.present(list.state, &unheard),
         };
         let mut reasons = Explainer::new(&present, &mut cache, &unheard).with(outlook.clone());
-        let (mut at, mut jobs, began) = (from, Vec::new(), Instant::now());
+        let (mut queue, began) = (Queue::of(list.state), Instant::now());
+        if let Cursor::Queued { last, told } = from {
+            queue.place_behind(last, told);
+        }
+        // The way to a place deep in the queue takes a while, and each page goes it anew. So a page has as long for its jobs.
+        let until = Instant::now() + LOOKS_FOR.max(began.elapsed());
+        let (mut at, mut jobs) = (from, Vec::new());
         // Large jobs make shorter pages: the size of the jobs so far tells how many more fit.
         let (mut bytes, mut upto) = (0, limit.min(FIRST));
         // Where few are wanted, ever more are looked at in one go.
@@ -58,12 +65,12 @@ impl Api {
                 break;
             }
             // Other calls wait for this one: the client asks again for the rest.
-            if at != from && !list.takes_all() && began.elapsed() > LOOKS_FOR {
+            if at != from && (!list.takes_all() || jobs.len() >= PAGE) && Instant::now() > until {
                 break;
             }
             let known = jobs.len();
             let room = LOOKS_AT.min((upto - known) * looks_for_one);
-            at = self.fill(list, at, (upto, room), &mut reasons, &mut jobs)?;
+            at = self.fill(list, at, (upto, room), (&mut reasons, &mut queue), &mut jobs)?;
             jobs[known..].iter_mut().for_each(attached::shorten);
             if !list.takes_all() && (jobs.len() - known) * 2 < room && room < LOOKS_AT {
                 looks_for_one *= 4;
@@ -82,7 +89,7 @@ impl Api {
         list: &List<'_>,
         at: Cursor,
         (limit, room): (usize, usize),
-        reasons: &mut Explainer<'_>,
+        (reasons, queue): (&mut Explainer<'_>, &mut Queue<'_>),
         jobs: &mut Vec<v1::Job>,
     ) -> Result<Cursor, Unread> {
         let (state, reader) = (list.state, list.reader);
@@ -93,7 +100,8 @@ impl Api {
                     return looked;
                 }
                 if list.has(*id) {
-                    jobs.extend(view::live(state, reader, *id, reasons, &self.tables));
+                    let body = state.body(*id).filter(|_| !list.brief);
+                    jobs.extend(view::live_with(state, reader, (*id, body), reasons, &self.tables));
                 }
             }
             ids.len()
@@ -113,7 +121,7 @@ impl Api {
                 tokens[..looked].last().filter(|_| goes_on).map_or(first, |last| Cursor::Leased(*last))
             }
             Cursor::Queued { last, told } => {
-                let ids = queued(state, last, told, room);
+                let ids = queue.behind(last, told, room);
                 let looked = live(&ids);
                 let next = |last| Cursor::Queued { last, told: told.saturating_add(looked) };
                 last_of(&ids, looked).map_or(Cursor::Waiting(JobId(0)), next)
@@ -170,22 +178,59 @@ impl Api {
     }
 }
 
-/// Jobs in the planner's order behind `last`. If `last` has left the queue, the first `told` jobs are skipped instead.
-fn queued(state: &State, last: JobId, told: usize, room: usize) -> Vec<JobId> {
-    let queue = || scheduling::order::queue(state).map(|key| key.task.job);
-    let found = if told == 0 { None } else { queue().position(|id| id == last) };
-    let behind = found.map_or(told, |at| at + 1);
-    queue().skip(behind).take(room).collect()
+/// The waiting jobs in the planner's order, which is worked out from its beginning: once for a page, and as far as needed.
+struct Queue<'a> {
+    known: Vec<JobId>,
+    rest: Box<dyn Iterator<Item = JobId> + 'a>,
+}
+
+impl<'a> Queue<'a> {
+    fn of(state: &'a State) -> Self {
+        let rest = std::iter::once(state).flat_map(scheduling::order::queue).map(|key| key.task.job);
+        Self { known: Vec::new(), rest: Box::new(rest) }
+    }
+
+    /// How many jobs stand up to `last`; `told` if it has left the queue.
+    fn place_behind(&mut self, last: JobId, told: usize) -> usize {
+        if told == 0 {
+            return 0;
+        }
+        if let Some(at) = self.known.iter().rposition(|id| *id == last) {
+            return at + 1;
+        }
+        for id in &mut self.rest {
+            self.known.push(id);
+            if id == last {
+                return self.known.len();
+            }
+        }
+        told
+    }
+
+    /// So many jobs behind that place.
+    fn behind(&mut self, last: JobId, told: usize, room: usize) -> Vec<JobId> {
+        let from = self.place_behind(last, told);
+        let lacking = from.saturating_add(room).saturating_sub(self.known.len());
+        self.known.extend(self.rest.by_ref().take(lacking));
+        self.known.iter().skip(from).take(room).copied().collect()
+    }
 }
 
 /// Held jobs and jobs between two attempts, by id.
 fn waiting(state: &State, after: JobId, room: usize) -> Vec<JobId> {
-    let held = state.index.waiting.iter().map(|task| task.job);
+    let behind = TaskKey { job: after, index: u32::MAX };
+    let mut held = BTreeSet::new();
+    for task in state.index.waiting.range(behind..).filter(|task| is_waiting(state, task.job)) {
+        if held.insert(task.job) && held.len() > room {
+            break;
+        }
+    }
     let retrying = state.index.timers.iter().filter_map(|timer| match timer.what {
         TimerKind::Retry(task) => Some(task.job),
         _ => None,
     });
-    let ids: BTreeSet<JobId> = held.chain(retrying).filter(|id| *id > after && is_waiting(state, *id)).collect();
+    let ids: BTreeSet<JobId> =
+        held.into_iter().chain(retrying).filter(|id| *id > after && is_waiting(state, *id)).collect();
     ids.into_iter().take(room).collect()
 }
 
@@ -330,7 +375,12 @@ mod tests {
     fn pages_of_the_queue_follow_each_other_and_survive_a_start_between_them() {
         let mut state = State::new([7; 16], Settings::default());
         (0..7).for_each(|n| apply(&mut state, job(n % 3)));
+        let queued = |state: &State, last, told, room| Queue::of(state).behind(last, told, room);
         let all = queued(&state, JobId(0), 0, 100);
+        let mut kept = Queue::of(&state);
+        assert_eq!([kept.behind(JobId(0), 0, 2), kept.behind(all[1], 2, 9)].concat(), all);
+        assert_eq!(kept.behind(JobId(99), usize::MAX, 9), [], "a page that was made up");
+        drop(kept);
         assert_eq!(all.len(), 7);
         for room in 1..=7 {
             let mut told: Vec<JobId> = Vec::new();
@@ -344,6 +394,17 @@ mod tests {
         // A listed job has left the queue: the next page still begins behind the last one listed.
         apply(&mut state, Command::Cancel { job: all[0] });
         assert_eq!(queued(&state, all[2], 3, 100), all[3..]);
+    }
+
+    #[test]
+    fn held_jobs_are_listed_by_their_ids() {
+        let mut state = State::new([7; 16], Settings::default());
+        for hold in [true, false, true, true] {
+            let Command::SubmitJob(submit) = job(0) else { unreachable!("it is a submission") };
+            apply(&mut state, Command::SubmitJob(Box::new(SubmitJob { hold, ..*submit })));
+        }
+        assert_eq!(waiting(&state, JobId(0), 2), [JobId(1), JobId(3)]);
+        assert_eq!(waiting(&state, JobId(3), 2), [JobId(4)]);
     }
 
     #[test]
