@@ -148,6 +148,10 @@ pub fn of_rank(
         let addr = if lease.master_addr.is_empty() { machine.host } else { &lease.master_addr };
         ours.extend(master(addr, port));
     }
+    if body.attached.as_ref().is_some_and(|attached| attached.slurm) {
+        let gpus = devices(machine, body, lease.gpu_uuids.clone());
+        ours.extend(slurm::of_start(lease, &gpus, crate::clock::wall_ms()));
+    }
     if !machine.rocr.is_empty() {
         ours.extend(rocm::variables(machine.rocr, &visible(lease, body, local)));
     }

@@ -118,6 +118,15 @@ pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local
     variables
 }
 
+/// Those that are known when the rank starts. `gpus`: those of the job on this machine, as its processes name them.
+pub fn of_start(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -> Vec<(&'static str, String)> {
+    let seconds = |ms: u64| (ms / 1_000).to_string();
+    let mut variables = vec![("SLURM_JOB_START_TIME", seconds(now_ms))];
+    variables.extend((lease.limit_ms > 0).then(|| ("SLURM_JOB_END_TIME", seconds(now_ms + lease.limit_ms))));
+    variables.extend((!gpus.is_empty()).then(|| ("SLURM_JOB_GPUS", gpus.join(","))));
+    variables
+}
+
 /// The tasks of each machine: the ranks, or those that the batch script was submitted with.
 fn tasks(lease: &v1::DesiredLease, body: &v1::JobBody, are_ranks: bool) -> Vec<u32> {
     let nodes = lease.nodes.max(1);

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
@@ -146,7 +147,7 @@ struct Shim {
     door: Option<Door>,
     output: Option<Output>,
     /// What copies to files of the user.
-    files: Option<Output>,
+    files: Option<(Output, Sender<String>)>,
     /// Set from a stop signal until the processes that save their work have ended.
     saving: Option<Saving>,
     /// Names of processes that were alive when the rank's own process ended.
@@ -304,7 +305,8 @@ impl Shim {
     fn copy_to_files(&mut self, way: Option<OwnedFd>) -> io::Result<()> {
         if let Some(way) = way {
             let log = Log::open(&self.dir.join(record::LOG), self.spec.output_limit)?;
-            self.files = Some(Output::run(log, move |ends, log| sinks::copy(&way, ends, log))?);
+            let (note, notes) = channel();
+            self.files = Some((Output::run(log, move |ends, log| sinks::copy(&way, ends, log, &notes))?, note));
         }
         Ok(())
     }
@@ -375,7 +377,17 @@ impl Shim {
         let (outcome, last_line) = self.measured(outcome);
         contain::dissolve(&self.spec.containment);
         limits::dissolve(&self.dir);
-        if let Some(files) = self.files.take() {
+        if let Some((files, note)) = self.files.take() {
+            // The file's reader has no other sign of why the output ends here.
+            let cut_short = match &outcome {
+                Outcome::Exited { cause: Cause::TimeLimit, .. } => "[ares: the job was ended at its time limit]\n",
+                Outcome::Exited { cause: Cause::Stopped, .. } => {
+                    "[ares: the job was told to end; ares show says why]\n"
+                }
+                _ => "",
+            };
+            let _ = note.send(last_line.clone().unwrap_or_default() + cut_short);
+            drop(note);
             files.finish(OUTPUT_ENDS);
         }
         if let Some(output) = self.output.take() {
@@ -418,8 +430,11 @@ impl Shim {
         (outcome, last_line)
     }
 
-    /// Adds a line of Ares to the log.
+    /// Adds a line of Ares to the log, and to the user's file for errors.
     fn note(&self, line: &str) {
+        if let Some((_, note)) = &self.files {
+            let _ = note.send(line.to_owned());
+        }
         if let Ok(mut log) = Log::open(&self.dir.join(record::LOG), 0) {
             log.take(line.as_bytes());
         }

@@ -9,6 +9,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
 use rustix::cmsg_space;
@@ -91,10 +92,11 @@ impl Target {
 }
 
 /// Copies what the rank writes for files of its user, until all its processes have closed the pipes, or `ends` is closed. What
-/// a file does not take goes to the log.
-pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log) {
+/// a file does not take goes to the log. `notes`: lines of Ares for the end of the file of errors, which comes last.
+pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>) {
     keep_quotas();
     let mut flows: Vec<Flow> = iter::from_fn(|| Flow::receive(way)).collect();
+    let errors = flows.last().and_then(|flow| flow.to.file.try_clone().ok());
     let mut buffer = vec![0; CHUNK];
     while !flows.is_empty() {
         let mut fds = vec![PollFd::new(ends, PollFlags::IN)];
@@ -110,6 +112,11 @@ pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log) {
         }
     }
     log.close();
+    if let Some(mut errors) = errors {
+        for note in notes {
+            let _ = output::write_to(&mut errors, note.as_bytes());
+        }
+    }
 }
 
 /// Has the quotas of the files' user hold for this thread, which may be root's.
@@ -143,7 +150,8 @@ mod tests {
         }
         drop(writers);
         let (ends, _over) = output::pipe(None).unwrap();
-        copy(&ours, &ends, Log::open(&log, 0).unwrap());
+        let (_, notes) = std::sync::mpsc::channel();
+        copy(&ours, &ends, Log::open(&log, 0).unwrap(), &notes);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\n");
         let log = std::fs::read_to_string(&log).unwrap();
         assert!(log.starts_with("\n[ares: output goes on here, since /dev/full takes no more: "), "{log}");

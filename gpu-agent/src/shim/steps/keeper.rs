@@ -242,14 +242,17 @@ impl<'a> Running<'a> {
 
     fn go_on(&mut self, session: &mut Session, ends_with_job: bool) {
         self.look_at_start();
+        let mut is_to_end = ends_with_job || session.is_deserted();
         for signal in session.asked() {
-            if let Ok(signal) = Signal::try_from(signal as i32)
+            // The step is ended once, whether its caller or its job comes first, and the caller hears the rest.
+            if signal == Signal::SIGTERM as u32 {
+                is_to_end = true;
+            } else if let Ok(signal) = Signal::try_from(signal as i32)
                 && self.exit.is_none()
             {
                 let _ = killpg(self.command, signal);
             }
         }
-        let is_to_end = ends_with_job || session.is_deserted();
         if is_to_end && self.ending.is_none() && self.exit.is_none() {
             self.ending = Some(Ending::begin(self.command, Duration::from_millis(self.spec.grace_ms)));
         }
