@@ -36,7 +36,10 @@ const OTHERWISE: [(&str, &str); 5] = [
 ];
 /// Slurm's programs, and what to do instead.
 const PROGRAMS: [(&str, &str); 8] = [
-    ("srun", "leave it out, since Ares starts each process itself; --ranks-per-node N starts several on a machine"),
+    (
+        "srun",
+        "leave it out, since Ares starts each process itself; --ranks-per-node N starts several on a machine. Or submit it with sbatch, which ares slurm-links makes",
+    ),
     ("sbatch", "write ares submit -- COMMAND"),
     ("salloc", "write ares run -- COMMAND"),
     ("scontrol", "ares show JOB tells about a job, and MASTER_ADDR is the address of its first machine"),

@@ -41,6 +41,15 @@ fn parents(given: &[String]) -> Result<Vec<(String, Word)>, Failure> {
     for text in given {
         let mut words = text.split(':');
         let kind = words.next().unwrap_or_default();
+        if ["after", "singleton"].contains(&kind) {
+            let advice = match kind {
+                "after" => {
+                    "a job can wait for the end of another, with afterok or afterany, or for a time, with --begin"
+                }
+                _ => "write afterany:last, or submit it with sbatch",
+            };
+            return Err(Failure::usage(format!("--after {text:?} can't be had")).advise(advice));
+        }
         let is_known = ["afterok", "afterany", "afternotok", "aftercorr"].contains(&kind);
         let jobs: Option<Vec<Word>> = words.map(|word| word.parse().ok()).collect();
         match jobs.filter(|jobs| is_known && !jobs.is_empty()) {
@@ -79,9 +88,12 @@ mod tests {
         for text in ["afterok", "afterok:", "afterok:x", "afterok:2_", "before:1", "1"] {
             assert!(read(&[text.into()]).is_err(), "{text}");
         }
-        for (text, wanted) in
-            [("1851", "write afterok:1851 "), ("17_5:18", "write afterok:17_5:18 "), ("", "write such as")]
-        {
+        for (text, wanted) in [
+            ("1851", "write afterok:1851 "),
+            ("17_5:18", "write afterok:17_5:18 "),
+            ("", "write such as"),
+            ("after:3", "a job can wait"),
+        ] {
             assert!(read(&[text.into()]).is_err_and(|failure| failure.advice.starts_with(wanted)), "{text}");
         }
     }

@@ -77,7 +77,7 @@ fn at(
         }
         Err(_) => {
             let zone = zone()?;
-            local(text, &zone).or_else(|| clock(text, now, side, &zone))
+            local(text, &zone).or_else(|| clock(text, now, side, &zone)).or_else(|| day(text, now, &zone))
         }
     };
     named.map(Timestamp::as_millisecond).ok_or_else(|| wrong("is no time".to_owned()))
@@ -86,6 +86,12 @@ fn at(
 /// A date and time in this zone.
 fn local(text: &str, zone: &TimeZone) -> Option<Timestamp> {
     zone.to_timestamp(text.parse::<DateTime>().ok()?).ok()
+}
+
+/// The beginning of a day that is named by a word.
+fn day(text: &str, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
+    let (_, days) = [("yesterday", -1), ("today", 0), ("tomorrow", 1)].into_iter().find(|(name, _)| *name == text)?;
+    zone.to_timestamp(zone.to_datetime(now).date().checked_add(days.days()).ok()?.to_datetime(Time::midnight())).ok()
 }
 
 /// The next or the last moment at which a clock in this zone shows this time.
@@ -132,6 +138,13 @@ fn past(option: &str, text: &str, now: i64, zone: impl FnOnce() -> Result<TimeZo
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_day_is_named_by_a_word() {
+        const DAY_MS: i64 = 86_400_000;
+        let told = |text: &str| since(text, 10 * DAY_MS + 5_000, || Ok(TimeZone::UTC)).ok();
+        assert_eq!(["yesterday", "today", "tomorrow"].map(told), [Some(9 * DAY_MS), Some(10 * DAY_MS), None]);
+    }
 
     #[test]
     fn times_are_read_as_people_write_them() {
