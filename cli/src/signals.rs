@@ -35,6 +35,13 @@ impl Signals {
         Ok(Self { hangup: Some(signal(SignalKind::hangup())?), ..Self::listen()? })
     }
 
+    /// The same, unless `nohup` says that the command is to outlive its terminal.
+    pub fn unless_nohup() -> Result<Self, Failure> {
+        // SAFETY: ignoring runs no code of this program.
+        let before = unsafe { nix::sys::signal::signal(Number::SIGHUP, SigHandler::SigIgn) };
+        if matches!(before, Ok(SigHandler::SigIgn)) { Self::listen() } else { Self::with_terminal() }
+    }
+
     /// Whether a closed terminal is among them. Otherwise that ends the command alone.
     pub fn has_terminal(&self) -> bool {
         self.hangup.is_some()

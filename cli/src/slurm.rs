@@ -3,12 +3,15 @@
 //! In Slurm a job's script runs once, and its tasks are what `srun` starts. So the script gets the cores, memory and GPUs
 //! of all tasks on its machine, in one process. Ares starts that process on each machine.
 
+pub mod allocation;
 pub mod claims;
 pub mod columns;
+pub mod exclusive;
 pub mod fault;
 pub mod filters;
 pub mod found;
 pub mod getopt;
+pub mod labels;
 pub mod layout;
 pub mod listed;
 pub mod nodes;
@@ -178,6 +181,7 @@ struct Asked {
     tasks: u32,
     gpus: u32,
     cpus: Option<u32>,
+    cpus_of_gpu: Option<u32>,
     /// Processes that share what a machine's tasks ask for.
     ranks: u32,
 }
@@ -201,6 +205,7 @@ impl Asked {
                 .or_else(|| gpus("--gpus-per-task").map(|each| each.saturating_mul(tasks)))
                 .unwrap_or(0),
             cpus: number("--cpus-per-task"),
+            cpus_of_gpu: number("--cpus-per-gpu"),
             ranks: if is_said("ranks-per-node") { tasks } else { 1 },
         }
     }
@@ -264,6 +269,9 @@ pub fn translated(options: Vec<Theirs>, said: &[String]) -> Vec<(Theirs, Fate)> 
 pub fn in_their_words(text: &str) -> String {
     let word = |word: &str| {
         let option = word.trim_end_matches([':', ',', ';', '.']);
+        if option == "--device" {
+            return word.replacen(option, "--gres or --licenses", 1);
+        }
         let mut theirs = SAME.iter().filter(|(_, _, ours)| *ours == option).map(|(theirs, ..)| *theirs);
         let is_the_same = theirs.clone().any(|theirs| theirs == option);
         let other = theirs.next().filter(|_| !is_the_same);
@@ -332,7 +340,10 @@ fn translate(theirs: &str, ours: &str, value: &str, asked: &Asked) -> Vec<String
         // `--mem 0` is Slurm's form for all memory of the machine.
         "--mem" if value == "0" => Vec::new(),
         "--mem" => one(&times(value, 1, asked.ranks)),
-        "--mem-per-cpu" => one(&times(value, asked.cpus.unwrap_or(1).saturating_mul(asked.tasks), asked.ranks)),
+        "--mem-per-cpu" => {
+            let by_gpus = asked.cpus_of_gpu.map(|each| each.saturating_mul(asked.gpus.max(1)));
+            one(&times(value, by_gpus.unwrap_or(asked.cpus.unwrap_or(1).saturating_mul(asked.tasks)), asked.ranks))
+        }
         "--mem-per-gpu" => one(&times(value, asked.gpus.max(1), asked.ranks)),
         "--export" => exported(value),
         // Slurm's forms for no limit.
@@ -428,6 +439,7 @@ mod tests {
             ("--mem=64G -N2 -n8 --gpus=a100:8", "--mem=64G --nodes=2 --gpus-per-node=4 --gpu-type=a100"),
             ("--mem-per-cpu=4G -c 4 -n 2", "--mem=32GiB --cores=8"),
             ("--gres=gpu:2 --cpus-per-gpu=6 --mem-per-gpu 20G", "--gpus=2 --cores=12 --mem=40GiB"),
+            ("--gres=gpu:2 --cpus-per-gpu=6 --mem-per-cpu 1G", "--gpus=2 --cores=12 --mem=12GiB"),
             ("-n 16", "--cores=16"),
             ("--mem=0 -c 4", "--cores=4"),
             ("--nodes=2-4 --gres=gpu:1,tmpdisk:10", "--nodes=2 --gpus-per-node=1 [--gres=tmpdisk:10]"),

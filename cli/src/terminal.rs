@@ -15,7 +15,7 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetpgrp, tcgetwinsi
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 
-use crate::exit::{Failure, HUNG_UP, INTERRUPTED};
+use crate::exit::{Failure, HUNG_UP, INTERRUPTED, TERMINATED};
 use crate::peek::Peek;
 use crate::signals::Signals;
 
@@ -110,6 +110,8 @@ pub struct Console {
     pub is_terminal: bool,
     /// Its command goes on when this process is told to end.
     outlives: bool,
+    /// SIGTERM is for the command, whose last output and exit code this process waits for.
+    pub stands_in: bool,
     /// `None` = the caller listens to them itself.
     signals: Option<Signals>,
     was_interrupted: bool,
@@ -124,6 +126,7 @@ impl Console {
         Self {
             is_terminal,
             outlives: false,
+            stands_in: false,
             signals,
             was_interrupted: false,
             noticed: None,
@@ -169,6 +172,7 @@ impl Console {
                     self.was_interrupted = true;
                     Event::Signal(Number::SIGINT)
                 }
+                TERMINATED if self.stands_in => Event::Signal(Number::SIGTERM),
                 code => self.ends(code),
             },
             event = noticed(self.noticed.as_mut()) => event,

@@ -30,6 +30,7 @@ mod secure;
 mod service;
 mod simulate;
 mod slurm;
+mod srun;
 mod start;
 mod steering;
 mod survivor;

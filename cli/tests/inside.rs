@@ -255,6 +255,25 @@ fn the_output_of_all_processes_has_their_numbers_where_it_is_asked_for() {
     let mut desk = Desk::start(cluster.command(&["logs", "--tail", "5", job]));
     assert_eq!(desk.code(), Some(0));
     desk.shows("--tail counts bytes; --lines 5 counts lines.");
+    progress_is_shown(&cluster);
+}
+
+fn progress_is_shown(cluster: &Cluster) {
+    let array = cluster.submit(&["--array", "0-3", "--hold"], "true");
+    cluster.ares(&["cancel", &format!("{array}_0-1")]).ok();
+    let at_a_terminal = |args: &[&str]| {
+        let mut command = cluster.command(args);
+        command.env("TERM", "xterm");
+        Desk::start(command)
+    };
+    let (mut waits, mut watches) = (at_a_terminal(&["wait", &array]), at_a_terminal(&["queue", "-w"]));
+    for desk in [&waits, &watches] {
+        desk.shows("[############............] 2 of 4 tasks have ended");
+    }
+    cluster.ares(&["release", &array]).ok();
+    watches.shows("No job waits or runs");
+    watches.types("\x03");
+    assert_eq!((waits.code(), watches.code()), (Some(130), Some(130)));
 }
 
 #[test]

@@ -3,17 +3,18 @@
 use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
-use crate::cluster::{Cluster, Ran, run};
+use crate::cluster::{Cluster, Ran, USER, run};
 
 /// A cluster, and a directory in which its user works.
-struct Site {
-    cluster: Cluster,
-    here: PathBuf,
+pub struct Site {
+    pub cluster: Cluster,
+    pub here: PathBuf,
 }
 
 impl Site {
-    fn new() -> Self {
+    pub fn new() -> Self {
         let cluster = Cluster::with_machines();
         let here = cluster.path("project");
         fs::create_dir(&here).expect("a directory");
@@ -25,25 +26,45 @@ impl Site {
         Self { cluster, here }
     }
 
-    /// Runs a program of Slurm's name. Its jobs find the others, too.
-    fn run(&self, words: &[&str]) -> Ran {
+    /// A program of Slurm's name. Its jobs find the others, too.
+    pub fn command(&self, words: &[&str]) -> Command {
         let mut command = self.cluster.command(&words[1..]);
         let path = std::env::var("PATH").unwrap_or_default();
         command.arg0(words[0]).current_dir(&self.here).env_remove("PWD");
         command.env("PATH", format!("{}:{path}", self.here.join("bin").display()));
-        run(command)
+        command
     }
 
-    fn out(&self, words: &[&str]) -> String {
+    pub fn run(&self, words: &[&str]) -> Ran {
+        run(self.command(words))
+    }
+
+    /// Submits with these options; the job's id.
+    pub fn batch(&self, words: &[&str]) -> String {
+        self.out(&[&["sbatch", "--parsable"], words].concat())
+    }
+
+    /// These columns of a job in `sacct`.
+    pub fn recorded(&self, job: &str, columns: &str) -> String {
+        self.out(&["sacct", "-nXP", "-j", job, "-o", columns])
+    }
+
+    /// Waits until a file has this text so often.
+    pub fn until_written(&self, name: &str, text: &str, times: usize) {
+        let what = format!("{name} has {text:?} {times} times");
+        self.cluster.until(&what, |_| read(&self.here, name).matches(text).count() >= times);
+    }
+
+    pub fn out(&self, words: &[&str]) -> String {
         self.run(words).ok().out.trim_end().to_owned()
     }
 
-    fn script(&self, name: &str, text: &str) {
+    pub fn script(&self, name: &str, text: &str) {
         fs::write(self.here.join(name), format!("#!/bin/sh\n{text}\n")).expect("a file");
     }
 }
 
-fn read(here: &Path, name: &str) -> String {
+pub fn read(here: &Path, name: &str) -> String {
     fs::read_to_string(here.join(name)).unwrap_or_default()
 }
 
@@ -105,7 +126,7 @@ fn partitions_bound_jobs() {
     let site = Site::new();
     assert_eq!(site.out(&["sinfo", "-h", "-o", "%P %D %t"]), "main* 2 idle");
     site.cluster.ares(&["partition", "set", "short", "--default", "--default-limit", "10m", "--max-limit", "1h"]).ok();
-    assert_eq!(site.out(&["sinfo", "-h", "-o", "%P %l"]), "short* 01:00:00");
+    assert_eq!(site.out(&["sinfo", "-h", "-o", "%P %l"]), "short* 1:00:00");
     let job = site.out(&["sbatch", "--parsable", "--hold", "--wrap", "true"]);
     assert_eq!(site.out(&["squeue", "-h", "-j", &job, "-o", "%P %l %T %r"]), "short 10:00 PENDING JobHeldUser");
     site.run(&["sbatch", "--time=2:00:00", "--wrap", "true"]).code(1).says(&["Requested time limit is invalid"]);
@@ -115,4 +136,99 @@ fn partitions_bound_jobs() {
         .says(&["--bbf can't be had: there are no burst buffers"]);
     site.cluster.ares(&["partition", "remove", "short"]).ok();
     assert_eq!(site.out(&["sinfo", "-h", "-o", "%P"]), "main*");
+}
+
+#[test]
+fn clients_get_the_answers_that_they_rely_on() {
+    let mut site = Site::new();
+    submissions(&site);
+    arrays(&site);
+    whole_machines(&site);
+    accounts(&site);
+    without_a_cluster(&mut site);
+}
+
+fn submissions(site: &Site) {
+    let comment = "rule_a_wildcards_".repeat(20);
+    let options = ["-H", "-J", "chain", "-n4", "-c2", "-t1", "--signal=USR2@90", "--comment", &comment, "--wrap=true"];
+    let first = site.batch(&options);
+    assert_eq!(site.recorded(&first, "State,Comment"), format!("PENDING|{comment}"), "it is there at once");
+    let shown = site.out(&["scontrol", "show", &format!("job={first}")]);
+    assert!(shown.contains(" NumTasks=4 CPUs/Task=2"), "{shown}");
+    let second = site.batch(&["-J", "chain", "-d", "singleton", "--mem=1500", "--wrap=true"]);
+    let queue = |format: &str| site.out(&["squeue", "-h", "--name", "chain", "-u", USER, "-S", "i", "-o", format]);
+    assert_eq!(queue("%r %E"), format!("JobHeldUser (null)\nDependency afterany:{first}"));
+    assert_eq!(queue("%Z").lines().next(), site.here.to_str(), "a list has commands and directories if it shows them");
+    site.out(&["scontrol", "update", "job", &first, "TimeLimit+=9"]);
+    assert_eq!(queue("%l"), "10:00\nUNLIMITED");
+    assert_eq!(site.out(&["sacct", "-nXP", "-j", &second, "--units=G", "-o", "ReqMem"]), "1.46G");
+    site.run(&["sacct", "-B", "-j", &first]).ok().shows(&["Batch Script for ", "\n\ntrue\n"]);
+    site.run(&["sprio", "-h", "-j", &first]).ok().shows(&[&format!("{first} main "), USER]);
+    site.out(&["scancel", "--me", "--name", "chain"]);
+    let listed = site.out(&["sacct", "-nXP", "--name", "chain", "-o", "JobID"]);
+    assert_eq!(listed, format!("{first}\n{second}"), "the oldest comes first");
+    site.run(&["scontrol", "requeue", &first]).code(1).says(&[&format!("ares resubmit {first} ")]);
+    // What snakemake guesses an account with: there is no shell that would read the pipe.
+    site.run(&["sacct", "-nu", USER, "-o", "Account%256", "|", "tail", "-1"]).code(1).says(&["invalid option -- '1'"]);
+    site.run(&["srun", "--include", "cores", "true"]).code(1).says(&["unrecognized option '--include'"]);
+    assert_eq!(site.out(&["srun", "--version"]), "slurm 23.02.0");
+}
+
+fn arrays(site: &Site) {
+    let array = site.batch(&[
+        "-H",
+        "--array=0-2%2",
+        "-w",
+        "cores",
+        "-o",
+        "logs/%j/%x-%A_%a",
+        "--wrap=echo $SLURM_ARRAY_TASK_ID",
+    ]);
+    assert_eq!(site.recorded(&array, "JobID"), format!("{array}_[0-2%2]"));
+    assert_eq!(site.out(&["sacct", "-nXP", "--array", "-j", &array, "-o", "JobID"]).lines().count(), 3);
+    site.out(&["scontrol", "release", &format!("{array}_[0-2]")]);
+    site.cluster.ares(&["wait", &array]).ok();
+    let id = |nth: u64| array.parse::<u64>().expect("a number") + 1 + nth;
+    let rows = format!("{array}_0|{}\n{array}_1|{}\n{array}_2|{array}", id(0), id(1));
+    assert_eq!(site.recorded(&array, "JobID,JobIDRaw"), rows, "the last task has the array's own number");
+    assert_eq!(read(&site.here, &format!("logs/{}/wrap-{array}_1", id(1))), "1\n");
+    let steps = site.out(&["sacct", "-nP", "-j", &format!("{array}_0"), "-o", "JobID,NTasks,AdminComment"]);
+    assert_eq!(steps, format!("{array}_0||\n{array}_0.batch|1|"));
+}
+
+/// A job that names no GPUs has all of its machine; and what it had is known after its end.
+fn whole_machines(site: &Site) {
+    let script = "--wrap=echo $CUDA_VISIBLE_DEVICES/$SLURM_JOB_GPUS $((SLURM_JOB_END_TIME - SLURM_JOB_START_TIME))";
+    site.batch(&["--wait", "--exclusive", "-w", "gpus", "-t5", "-o", "whole", script]);
+    let told = read(&site.here, "whole");
+    let (gpus, seconds) = told.trim_end().split_once(' ').expect("two words");
+    let numbers: Vec<u32> = gpus.split([',', '/']).filter_map(|gpu| gpu.parse().ok()).collect();
+    assert_eq!((numbers.len(), seconds), (16, "300"), "{told}");
+    let job = site.batch(&["--wait", "--gres=gpu:4", "-o", "half", "--wrap=echo $SLURM_CPUS_ON_NODE"]);
+    let cores = read(&site.here, "half");
+    assert_eq!(site.recorded(&job, "AllocCPUS"), cores.trim_end());
+    site.run(&["seff", &job]).ok().shows(&["State: COMPLETED (exit code 0)", &format!("Cores per node: {cores}")]);
+}
+
+fn accounts(site: &Site) {
+    site.cluster.ares(&["tenant", "create", "lab", "--weight", "3"]).ok();
+    let of_user = site.out(&["sacctmgr", "-n", "-s", "list", "user", USER, "format=account%256"]);
+    assert_eq!(of_user.split_whitespace().collect::<Vec<_>>(), ["default", "lab"]);
+    assert_eq!(site.out(&["sshare", "-nP", "-A", "lab", "-o", "Account,RawShares"]), "lab|3");
+    let job = site.batch(&["-H", "-A", "lab", "--wrap=true"]);
+    assert_eq!(site.out(&["squeue", "-h", "--account=lab", "-o", "%i %a %q"]), format!("{job} lab normal"));
+}
+
+/// Clients keep their jobs only for these words.
+fn without_a_cluster(site: &mut Site) {
+    const WORDS: &str = "Unable to contact slurm controller (connect failure)\n";
+    site.cluster.kill_replica(0);
+    for (words, begin) in [
+        (["squeue", "-h"], "slurm_load_jobs error: "),
+        (["sbatch", "--wrap=true"], "sbatch: error: Batch job submission failed: "),
+    ] {
+        let mut command = site.command(&words);
+        command.env("ARES_TIMEOUT", "1");
+        run(command).code(1).says(&[&format!("{begin}{WORDS}")]);
+    }
 }

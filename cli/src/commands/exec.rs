@@ -13,6 +13,7 @@ use crate::exit::{Failure, Outcome};
 use crate::job::environment;
 use crate::selectors::JobRef;
 use crate::signals::Signals;
+use crate::slurm::step::STANDS_IN;
 use crate::terminal::{self, Console};
 
 /// It runs beside the job's own process, with its user, variables, directory, limits and GPUs, gets what is typed or piped here, and ends
@@ -64,8 +65,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
         let job_id = job.resolve(&follower.client).await?;
         let source = running(&follower, job_id, rank).await?;
         let attempt = (job_id, source.token);
-        let mut console = Console::new(pty, Some(Signals::with_terminal()?));
+        let mut console = Console::new(pty, Some(Signals::unless_nohup()?));
+        console.stands_in = std::env::var_os(STANDS_IN).is_some();
         let over = talk(&follower, source, rank, What::Start(start), &mut console).await?;
+        if console.stands_in {
+            // srun tells how its tasks have ended.
+            return over.outcome(job_id, rank);
+        }
         conclude(&follower, over, attempt, rank).await
     })
 }

@@ -1,5 +1,7 @@
 //! Formats of squeue and sinfo: `%.9P %t`, and `jobid:10,name:|`.
 
+use crate::output::visible;
+
 /// A column that a format can name.
 #[derive(Debug)]
 pub struct Field<T: 'static> {
@@ -94,23 +96,29 @@ pub fn by_names<T: 'static>(format: &str, fields: &'static [Field<T>]) -> (Vec<P
 
 /// The line of a row, or of the heads.
 pub fn line<T: 'static>(pieces: &[Piece<T>], row: Option<&T>) -> String {
-    let one = |piece: &Piece<T>| match piece {
-        Piece::Text(text) => text.clone(),
-        Piece::Column { field, width, is_right } => {
-            let text = row.map_or_else(|| field.head.to_owned(), |row| (field.of)(row));
-            cell(&text, *width, *is_right, field.is_cut)
+    let mut line = String::with_capacity(128);
+    for piece in pieces {
+        match piece {
+            Piece::Text(text) => line.push_str(text),
+            Piece::Column { field, width, is_right } => {
+                let text = row.map_or_else(|| field.head.to_owned(), |row| (field.of)(row));
+                let text = if text.contains(char::is_control) { visible(&text) } else { text };
+                push_cell(&mut line, &text, *width, *is_right, field.is_cut);
+            }
         }
-    };
-    pieces.iter().map(one).collect()
+    }
+    line
 }
 
-/// A value in its column; a width of 0 is that of the value.
-fn cell(text: &str, width: usize, is_right: bool, is_cut: bool) -> String {
-    let cut: String = match width > 0 && (is_cut || !is_right) {
-        true => text.chars().take(width).collect(),
-        false => text.to_owned(),
-    };
-    if is_right { format!("{cut:>width$}") } else { format!("{cut:<width$}") }
+/// Appends a value in its column; a width of 0 is that of the value.
+fn push_cell(line: &mut String, text: &str, width: usize, is_right: bool, is_cut: bool) {
+    let end = text.char_indices().nth(width).filter(|_| width > 0 && (is_cut || !is_right));
+    let text = end.map_or(text, |(end, _)| &text[..end]);
+    let blanks = width.saturating_sub(text.chars().count());
+    let (before, behind) = if is_right { (blanks, 0) } else { (0, blanks) };
+    line.extend(std::iter::repeat_n(' ', before));
+    line.push_str(text);
+    line.extend(std::iter::repeat_n(' ', behind));
 }
 
 #[cfg(test)]

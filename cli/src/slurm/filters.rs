@@ -18,13 +18,13 @@ pub fn passes((wanted, of): &Filter, seen: &Seen) -> bool {
     wanted.is_empty() || of(seen).split(',').any(|its| wanted.iter().any(|wanted| wanted == its))
 }
 
-/// The users of `--user`, who may be named by the numbers of their accounts.
+/// The users of `--user` and `--uid`, who may be named by the numbers of their accounts.
 pub fn users(line: &Line) -> Vec<String> {
     let by_name = |named: String| {
         let known = named.parse().ok().and_then(|uid| User::from_uid(Uid::from_raw(uid)).ok()?);
         known.map_or(named, |user| user.name)
     };
-    line.list("user").into_iter().map(by_name).collect()
+    line.list("user").into_iter().chain(line.list("uid")).map(by_name).collect()
 }
 
 /// The machines of `--nodelist`.

@@ -6,11 +6,12 @@ use proto::json::Ran;
 use proto::{Client, reason, v1};
 
 use super::fault::Fault;
+use super::nodes;
 use super::seen::Seen;
 use crate::array::{common, read};
 use crate::connect::calls::read_mode;
 use crate::connect::times::Clock;
-use crate::selectors::{Chosen, PAGE, each_page};
+use crate::selectors::{Chosen, LONG_PAGE};
 
 /// How long squeue lists an ended job: `MinJobAge` of `scontrol show config`.
 pub const MIN_JOB_AGE_MS: i64 = 300_000;
@@ -58,76 +59,127 @@ impl Named {
     }
 }
 
-/// Which jobs are listed, beside those that have not ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
-    None,
-    /// That ended since, in Unix ms.
-    Since(i64),
+/// Which jobs the cluster is asked for. The caller judges them once more, by Slurm's rules.
+#[derive(Clone, Debug, Default)]
+pub struct Sought {
+    /// Also those that ended since, in Unix ms.
+    pub ended_since_ms: Option<i64>,
+    /// Empty = any.
+    pub users: Vec<String>,
+    pub names: Vec<String>,
+    /// With their commands, directories and files, which make a list several times as long.
+    pub with_bodies: bool,
 }
 
-/// All jobs.
-pub async fn all(client: &Client, ended: Ended) -> Result<Vec<Seen>, Fault> {
-    let (since_unix_ms, with_ended) = match ended {
-        Ended::None => (0, false),
-        Ended::Since(at) => (at, true),
-    };
-    let filter = v1::JobFilter { since_unix_ms, ..Default::default() };
-    let jobs = listed(client, filter, with_ended).await?;
-    Ok(rows(client, jobs).await)
+impl Sought {
+    fn request(&self) -> v1::ListJobsRequest {
+        let (users, names) = (self.users.clone(), self.names.clone());
+        let since_unix_ms = self.ended_since_ms.unwrap_or(0);
+        v1::ListJobsRequest {
+            read: read_mode(false),
+            ended: self.ended_since_ms.is_some(),
+            limit: LONG_PAGE,
+            filter: Some(v1::JobFilter { users, names, since_unix_ms, ..Default::default() }),
+            brief: !self.with_bodies,
+            ..Default::default()
+        }
+    }
 }
 
-async fn rows(client: &Client, jobs: Vec<v1::Job>) -> Vec<Seen> {
-    let clock = Clock::ask(client).await;
-    let now_ms = jiff::Timestamp::now().as_millisecond();
-    let last = |array: &v1::Job| Some((array.id + u64::from(array.array.as_ref()?.tasks), array.id));
-    let last: HashMap<u64, u64> = jobs.iter().filter_map(last).collect();
-    let of = |job: v1::Job| {
-        let closes = last.get(&job.id).copied();
-        let ran = match &job.result {
-            Some(_) => Ran::of_ended(&job),
-            None => clock.and_then(|clock| clock.ran(&job)),
-        };
-        Seen::rows(job, ran, now_ms).into_iter().map(move |seen| Seen { closes, ..seen })
-    };
-    jobs.into_iter().flat_map(of).collect()
+/// The rows of all such jobs.
+pub async fn all(client: &Client, sought: &Sought) -> Result<Vec<Seen>, Fault> {
+    Ok(closed(Rows::new(client).listed(sought.request(), |seen| seen).await?))
 }
 
-/// `ended`: also those that have ended.
-async fn listed(client: &Client, filter: v1::JobFilter, ended: bool) -> Result<Vec<v1::Job>, proto::Error> {
-    let chosen = Chosen::from(filter);
-    let (read, filter) = (read_mode(false), Some(chosen.filter.clone()));
-    let request = v1::ListJobsRequest { read, ended, limit: PAGE, filter, ..Default::default() };
-    let mut jobs = Vec::new();
-    let take = |page: Vec<v1::Job>| {
-        let is_last = chosen.ends_with(page.last());
-        jobs.extend(page.into_iter().filter(|job| chosen.has(job)));
-        !is_last
-    };
-    each_page(client, request, take).await?;
-    // One that ended between two pages is on both, and the later one tells its end.
-    let mut ids = HashSet::new();
-    jobs.reverse();
-    jobs.retain(|job| ids.insert(job.id));
-    jobs.reverse();
-    Ok(jobs)
+/// What `of` makes of each row. Only that is kept: a row has some KB.
+pub async fn each<T>(client: &Client, sought: &Sought, of: impl Fn(Seen) -> T) -> Result<Vec<T>, Fault> {
+    Ok(Rows::new(client).listed(sought.request(), of).await?.rows)
+}
+
+/// Makes rows of jobs.
+struct Rows<'a, T> {
+    client: &'a Client,
+    /// Asked for when a job needs it, as the next one.
+    clock: Option<Option<Clock>>,
+    machines: Option<HashMap<String, v1::Node>>,
+    now_ms: i64,
+    rows: Vec<T>,
+    /// The arrays, by the ids of their last tasks.
+    arrays: HashMap<u64, u64>,
+}
+
+impl<'a, T> Rows<'a, T> {
+    fn new(client: &'a Client) -> Self {
+        let now_ms = jiff::Timestamp::now().as_millisecond();
+        Self { client, clock: None, machines: None, now_ms, rows: Vec::new(), arrays: HashMap::new() }
+    }
+
+    async fn add(&mut self, job: v1::Job, of: &impl Fn(Seen) -> T) {
+        self.arrays.extend(job.array.as_ref().map(|array| (job.id + u64::from(array.tasks), job.id)));
+        let is_timed = job.result.is_none() && (job.token != 0 || !job.attempts.is_empty());
+        if is_timed && self.clock.is_none() {
+            self.clock = Some(Clock::ask(self.client).await);
+        }
+        let ran = if is_timed { self.clock.flatten().and_then(|clock| clock.ran(&job)) } else { Ran::of_ended(&job) };
+        for mut seen in Seen::rows(job, ran, self.now_ms) {
+            if seen.had_a_share() {
+                if self.machines.is_none() {
+                    let all = nodes::all(self.client).await.unwrap_or_default();
+                    self.machines = Some(all.into_iter().map(|node| (node.name.clone(), node)).collect());
+                }
+                seen.had = self.machines.as_ref().and_then(|machines| seen.share_of(machines));
+            }
+            self.rows.push(of(seen));
+        }
+    }
+
+    /// Adds all pages of a list.
+    async fn listed(mut self, mut request: v1::ListJobsRequest, of: impl Fn(Seen) -> T) -> Result<Self, proto::Error> {
+        let chosen = Chosen::from(request.filter.clone().unwrap_or_default());
+        // A job that ended between two pages is on both, and the later one tells its end.
+        let (mut places, mut outdated) = (HashMap::new(), HashSet::new());
+        loop {
+            let reply = self.client.list_jobs(&request).await?;
+            let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
+            for job in reply.jobs {
+                if chosen.takes_all() || chosen.has(&job) {
+                    let (id, first) = (job.id, self.rows.len());
+                    self.add(job, &of).await;
+                    outdated.extend(places.insert(id, first..self.rows.len()).into_iter().flatten());
+                }
+            }
+            if is_last {
+                let mut places = 0..;
+                self.rows.retain(|_| places.next().is_some_and(|at| !outdated.contains(&at)));
+                return Ok(self);
+            }
+            request.page = reply.next_page;
+        }
+    }
+}
+
+/// The rows, of which those of last tasks know their arrays.
+fn closed(Rows { mut rows, arrays, .. }: Rows<'_, Seen>) -> Vec<Seen> {
+    rows.iter_mut().for_each(|seen| seen.closes = arrays.get(&seen.job.id).copied());
+    rows
 }
 
 /// The named jobs, and the tasks of those that are arrays. Unknown ones are left out.
 pub async fn named(client: &Client, named: &[Named], with_ended: bool) -> Result<Vec<Seen>, Fault> {
-    let mut jobs: Vec<v1::Job> = Vec::new();
-    for one in named {
-        if jobs.iter().any(|job| job.id == one.id) {
-            continue;
-        }
+    let (mut rows, mut asked) = (Rows::new(client), HashSet::new());
+    for one in named.iter().filter(|one| asked.insert(one.id)) {
         let Some(job) = job(client, one.id).await? else { continue };
-        let tasks = tasks(client, &job, with_ended).await?;
-        jobs.push(job);
-        jobs.extend(tasks);
+        let tasks = job.array.is_some().then(|| tasks_of(&job, with_ended));
+        rows.add(job, &|seen| seen).await;
+        if let Some(tasks) = tasks {
+            let mut tasks = Rows::new(client).listed(tasks, |seen| seen).await?.rows;
+            tasks.retain(|seen| seen.job.array_job_id == one.id);
+            rows.rows.append(&mut tasks);
+        }
     }
     let mut told = HashSet::new();
     let mut found = Vec::new();
-    for seen in rows(client, jobs).await {
+    for seen in closed(rows) {
         let ids = [seen.job.id, seen.base_id()];
         let parts = named.iter().filter(|one| ids.contains(&one.id)).filter_map(|one| one.part_of(seen.clone()));
         found.extend(parts.filter(|part| told.insert(part.id())));
@@ -135,16 +187,12 @@ pub async fn named(client: &Client, named: &[Named], with_ended: bool) -> Result
     Ok(found)
 }
 
-/// The tasks of an array that have started.
-async fn tasks(client: &Client, array: &v1::Job, with_ended: bool) -> Result<Vec<v1::Job>, proto::Error> {
-    if array.array.is_none() {
-        return Ok(Vec::new());
-    }
-    let ids = vec![v1::IdRange { first: array.id, last: array.id }];
-    let filter = v1::JobFilter { ids, since_unix_ms: array.submitted_unix_ms, ..Default::default() };
-    let mut tasks = listed(client, filter, with_ended).await?;
-    tasks.retain(|job| job.array_job_id == array.id);
-    Ok(tasks)
+/// Asks for the tasks of an array that have started.
+fn tasks_of(array: &v1::Job, with_ended: bool) -> v1::ListJobsRequest {
+    let ended_since_ms = with_ended.then_some(array.submitted_unix_ms);
+    let mut request = Sought { ended_since_ms, with_bodies: true, ..Sought::default() }.request();
+    request.filter.get_or_insert_default().ids = vec![v1::IdRange { first: array.id, last: array.id }];
+    request
 }
 
 /// `None` for an unknown id.

@@ -34,7 +34,8 @@ pub fn chosen<'a>(all: &'a [v1::Partition], named: &[String]) -> Result<Vec<&'a 
     }
     let one = |name: &String| {
         let found = all.iter().find(|partition| partition.name == *name);
-        found.ok_or_else(|| Fault::new(format!("invalid partition specified: {name}")))
+        let known = || all.iter().map(|partition| partition.name.as_str()).collect::<Vec<_>>().join(", ");
+        found.ok_or_else(|| Fault::new(format!("invalid partition specified: {name}; the cluster has {}", known())))
     };
     named.iter().map(one).collect()
 }
@@ -97,6 +98,9 @@ mod tests {
         assert_eq!(told(&["debug"], 0, ""), job("rack=r1", 600_000), "the longest one is the default");
         assert_eq!(told(&["debug", "gpu"], 700_000, ""), job("rack=r1|gpu|fast", 700_000));
         assert!(told(&["debug"], 700_000, "").is_err_and(|told| told.contains("time limit is invalid")));
-        assert_eq!(told(&["x"], 0, ""), Err("sbatch: error: invalid partition specified: x".to_owned()));
+        assert_eq!(
+            told(&["x"], 0, ""),
+            Err("sbatch: error: invalid partition specified: x; the cluster has debug, gpu".to_owned())
+        );
     }
 }

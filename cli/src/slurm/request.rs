@@ -1,24 +1,27 @@
 //! What sbatch, salloc and srun ask for, as a job of Ares.
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 
 use gpu_agent::agent::environment::OF_RANKS;
 use proto::{Client, v1};
+use trace_simulator::slurm::machines;
 
 use super::fault::Fault;
-use super::getopt::Line;
+use super::found::{self, Sought};
+use super::getopt::{Line, Said};
 use super::listed::Here;
 use super::seen::{DEFAULT, NORMAL};
 use super::submit_options::{OWN, SHARED};
-use super::{Fate, Theirs, in_their_words, nodes, partitions, times, translated};
+use super::{Fate, Theirs, exclusive, in_their_words, labels, nodes, partitions, times, translated};
 use crate::array::{RANGES, read};
 use crate::connect::calls::read_mode;
+use crate::connect::shown_user;
 use crate::exit::{Failure, in_one_line};
 use crate::job::submission::{self, within_level};
 use crate::job::{self, directory};
 use crate::lines::{merged, wish};
 use crate::settings::Start;
-use crate::values::optional_ms;
+use crate::values::{optional_ms, size_mib};
 use crate::words::spelled;
 
 /// What runs in the job.
@@ -46,15 +49,11 @@ impl Tasks {
             |name: &str| line.value(name).map(|value| value.rsplit(':').next().unwrap_or(value).parse().unwrap_or(1));
         let nodes = line.value("nodes").map(|value| value.split(['-', ',']).next().unwrap_or(value).parse::<u32>());
         let nodes = nodes.transpose().map_err(|_| Fault::new("Invalid numeric value for --nodes."))?;
-        let by_gpu = line
-            .number("ntasks-per-gpu")?
-            .zip(count("gpus"))
-            .map(|(tasks, gpus): (u32, u32)| tasks.saturating_mul(gpus));
         let on_node = line.number("ntasks-per-node")?;
         let in_all = nodes.zip(on_node).map(|(nodes, each): (u32, u32)| nodes.saturating_mul(each));
         Ok(Self {
             nodes,
-            all: line.number("ntasks")?.or(by_gpu).or(in_all).or(on_node.filter(|_| nodes.is_none())),
+            all: line.number("ntasks")?.or(in_all).or(on_node.filter(|_| nodes.is_none())),
             on_node,
             cpus: line.number("cpus-per-task")?.unwrap_or(1).max(1),
             gpus: count("gpus-per-task").unwrap_or(0),
@@ -72,15 +71,40 @@ impl Tasks {
     }
 }
 
+/// The line with the numbers of tasks, GPUs and machines that follow from other options.
+fn spelled_out(line: &Line) -> Result<Line, Fault> {
+    let gpus = |value: &str| super::gpus(value).1;
+    let mut more: Vec<(&'static str, u32)> = Vec::new();
+    if let Some(each) = line.number("ntasks-per-gpu")? {
+        let gres = line.list("gres").into_iter().find(|one| one.split([':', '/']).any(|word| word == "gpu"));
+        let of_node =
+            line.value("gpus-per-node").or(gres.as_deref().map(|gres| gres.trim_start_matches("gres/"))).map(gpus);
+        more.push(match (line.value("gpus").map(gpus), of_node, line.number("ntasks")?) {
+            (Some(all), ..) => ("ntasks", each.saturating_mul(all)),
+            (_, Some(of_node), _) => ("ntasks-per-node", each.saturating_mul(of_node)),
+            (.., Some(tasks)) => ("gpus", tasks.div_ceil(each.max(1))),
+            _ => return Err(Fault::new("--ntasks-per-gpu needs --ntasks, or a number of GPUs")),
+        });
+    }
+    let named = line.value("nodelist").and_then(|list| machines(list, 4_096)).map_or(0, |names| names.len() as u32);
+    if named > 1 {
+        more.push(("nodes", named.min(line.number("ntasks")?.unwrap_or(named))));
+    }
+    // What the line says itself comes later, and counts.
+    let said = more.into_iter().map(|(name, count)| Said { name, value: Some(count.to_string()) }).collect();
+    Ok(line.clone().behind(Line { said, operands: Vec::new() }))
+}
+
 /// The options of Ares for a job. `name`: that of one whose user names none.
 pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Fault> {
+    let line = &spelled_out(line)?;
     let tasks = Tasks::of(line)?;
-    let exclusive = line.has("exclusive");
+    let is_alone = line.has("exclusive");
     let is_told = tasks.nodes.is_some() || line.has("gpus");
     let is_wide = !is_told && tasks.all.is_some_and(|all| all > 1);
-    let partitions = partitions::all(client, exclusive || is_wide).await?;
+    let partitions = partitions::all(client, is_alone || is_wide).await?;
     let chosen = partitions::chosen(&partitions, &line.list("partition"))?;
-    let machines = if exclusive || is_wide { nodes::all(client).await? } else { Vec::new() };
+    let machines = if is_alone || is_wide { nodes::all(client).await? } else { Vec::new() };
     let is_there = |node: &&v1::Node| chosen.iter().any(|partition| partitions::has(partition, &node.name));
     let machines: Vec<&v1::Node> = machines.iter().filter(is_there).collect();
     let mut theirs = theirs(line);
@@ -90,13 +114,15 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
     }
     let mut words = own(client, line, name).await?;
     words.extend(translation(theirs)?);
-    if exclusive {
-        words.retain(|word| !word.starts_with("--cores="));
-        words.extend(alone(&machines));
+    if is_alone {
+        exclusive::take_all(&mut words, &machines);
     }
+    after_namesakes(client, &mut words).await?;
+    words.extend(labels::options(line.value("comment"), tasks.all));
     // Where the cluster chooses the number of machines, there may be several.
     words.extend((!words.iter().any(|word| word == "--nodes=1")).then(|| "--once".to_owned()));
     within(&mut words, &chosen)?;
+    warn_in_time(&mut words)?;
     words.extend(variables(line, &tasks, &words).into_iter().map(|(name, value)| format!("--env={name}={value}")));
     Ok(words)
 }
@@ -105,6 +131,39 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
 fn taken(words: &mut Vec<String>, option: &str) -> String {
     let at = words.iter().position(|word| word.starts_with(option));
     at.map(|at| words.remove(at)[option.len()..].to_owned()).unwrap_or_default()
+}
+
+/// `--dependency=singleton`: the job waits for those of its user that have its name, and wait or run now.
+async fn after_namesakes(client: &Client, words: &mut Vec<String>) -> Result<(), Fault> {
+    /// Of more the newest are named, which wait for the older ones if they are singletons, too.
+    const MOST: usize = 32;
+    let after = taken(words, "--after=");
+    let (singletons, mut parents): (Vec<String>, Vec<String>) =
+        after.split(',').filter(|one| !one.is_empty()).map(str::to_owned).partition(|one| one == "singleton");
+    if !singletons.is_empty() {
+        let name = words.iter().rev().find_map(|word| word.strip_prefix("--name=")).unwrap_or_default();
+        let sought =
+            Sought { users: vec![shown_user(client).await?], names: vec![name.to_owned()], ..Sought::default() };
+        let ids = found::each(client, &sought, |seen| (seen.spec.name == name).then(|| seen.base_id())).await?;
+        let ids: BTreeSet<u64> = ids.into_iter().flatten().collect();
+        parents.extend(ids.iter().rev().take(MOST).map(|id| format!("afterany:{id}")));
+    }
+    words.extend((!parents.is_empty()).then(|| format!("--after={}", parents.join(","))));
+    Ok(())
+}
+
+/// Slurm takes a warning that is due before the job has begun, and submitit asks for one in short jobs. It comes half-way.
+fn warn_in_time(words: &mut Vec<String>) -> Result<(), Fault> {
+    let warning = taken(words, "--signal=");
+    if warning.is_empty() {
+        return Ok(());
+    }
+    let limit = words.iter().find_map(|word| word.strip_prefix("--time-limit=")).unwrap_or_default();
+    let (signal, before) = warning.split_once('@').unwrap_or((&warning, "60"));
+    let (limit_ms, before_ms) = (optional_ms("--time", limit)?, optional_ms("--signal", before)?);
+    let before_ms = if (1..=before_ms).contains(&limit_ms) { limit_ms / 2 } else { before_ms };
+    words.push(format!("--signal={signal}@{}", spelled(before_ms)));
+    Ok(())
 }
 
 /// Bounds the job to its partitions.
@@ -188,7 +247,7 @@ fn translation(options: Vec<Theirs>) -> Result<Vec<String>, Fault> {
 
 /// The options of Ares for those that have no counterpart.
 async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Fault> {
-    let mut words = vec!["--rank-variables=off".to_owned(), "--compat=slurm".to_owned()];
+    let mut words = ["--rank-variables=off", "--gpu-ids=index", "--compat=slurm"].map(str::to_owned).to_vec();
     if !line.has("job-name") {
         words.push(format!("--name={name}"));
     }
@@ -244,16 +303,6 @@ fn point(text: &str) -> Result<String, Fault> {
     })
 }
 
-/// All cores of a machine: of the size that most machines have.
-fn alone(machines: &[&v1::Node]) -> Vec<String> {
-    let mut sizes: HashMap<u32, u32> = HashMap::new();
-    machines.iter().for_each(|node| *sizes.entry(node.cores).or_default() += 1);
-    let size = sizes.into_iter().max_by_key(|(cores, count)| (*count, *cores)).map_or(1, |(cores, _)| cores.max(1));
-    // On a larger one there would be room beside the job.
-    let larger = machines.iter().filter(|node| node.cores > size).map(|node| format!("--exclude={}", node.name));
-    std::iter::once(format!("--cores={size}")).chain(larger).collect()
-}
-
 /// The variables that only the submission knows. `words`: the options of Ares.
 fn variables(line: &Line, tasks: &Tasks, words: &[String]) -> Vec<(String, String)> {
     let ours = |option: &str, none: &str| {
@@ -262,6 +311,7 @@ fn variables(line: &Line, tasks: &Tasks, words: &[String]) -> Vec<(String, Strin
     };
     let number = |value: Option<u32>| value.map(|value| value.to_string());
     let given = |option: &str| line.value(option).map(str::to_owned);
+    let mib = |option: &str| Some(size_mib("--mem", line.value(option)?).ok()?.to_string());
     let here = directory::here().map(|here| here.display().to_string()).ok();
     let partition = format!("--label={}=", partitions::LABEL);
     let set = [
@@ -272,6 +322,8 @@ fn variables(line: &Line, tasks: &Tasks, words: &[String]) -> Vec<(String, Strin
         ("SLURM_GPUS", given("gpus")),
         ("SLURM_GPUS_PER_NODE", given("gpus-per-node")),
         ("SLURM_GPUS_PER_TASK", given("gpus-per-task")),
+        ("SLURM_MEM_PER_NODE", mib("mem")),
+        ("SLURM_MEM_PER_CPU", mib("mem-per-cpu")),
         ("SLURM_SUBMIT_DIR", here),
         ("SLURM_SUBMIT_HOST", Some(rustix::system::uname().nodename().to_string_lossy().into_owned())),
         ("SLURM_JOB_PARTITION", ours(&partition, partitions::MAIN)),
@@ -295,8 +347,9 @@ fn of_array(array: &v1::Array) -> Vec<(String, String)> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashMap;
+
     use super::*;
-    use crate::slurm::getopt::Said;
 
     fn line(options: &[(&'static str, &str)]) -> Line {
         let said = |one: &(&'static str, &str)| Said { name: one.0, value: Some(one.1.to_owned()) };
@@ -304,7 +357,7 @@ mod tests {
     }
 
     fn tasks(options: &[(&'static str, &str)]) -> Tasks {
-        Tasks::of(&line(options)).expect("numbers")
+        spelled_out(&line(options)).and_then(|line| Tasks::of(&line)).expect("numbers")
     }
 
     #[test]
@@ -313,6 +366,9 @@ mod tests {
         assert_eq!(all(&[("nodes", "2-4"), ("ntasks-per-node", "8")]), Some(16));
         assert_eq!(all(&[("ntasks", "3"), ("ntasks-per-node", "8")]), Some(3));
         assert_eq!(all(&[("ntasks-per-gpu", "2"), ("gpus", "a100:4")]), Some(8));
+        assert_eq!(all(&[("ntasks-per-gpu", "1"), ("gres", "gpu:a100:4"), ("nodes", "2")]), Some(8));
+        assert_eq!(all(&[("nodelist", "n[1-3]"), ("ntasks-per-node", "2")]), Some(6));
+        assert_eq!(all(&[("nodes", "1"), ("nodelist", "n[1-3]"), ("ntasks-per-node", "2")]), Some(2));
         assert_eq!(all(&[("cpus-per-task", "4")]), None);
         assert!(Tasks::of(&line(&[("ntasks", "x")])).is_err());
     }
@@ -327,7 +383,15 @@ mod tests {
         assert_eq!(machines(&[("ntasks", "8"), ("cpus-per-task", "16")]), 4);
         assert_eq!(machines(&[("ntasks", "8"), ("ntasks-per-node", "2")]), 4);
         assert_eq!(tasks(&[("ntasks", "8")]).machines(&[]), 1, "no machine is there yet");
-        assert_eq!(alone(&nodes), ["--cores=16", "--exclude=c"]);
+    }
+
+    #[test]
+    fn a_warning_comes_within_the_time_limit() {
+        for (signal, wanted) in [("USR2@90", "USR2@30s"), ("USR1", "USR1@30s"), ("10@20", "10@20s")] {
+            let mut words = vec![format!("--signal={signal}"), "--time-limit=1m".to_owned()];
+            warn_in_time(&mut words).expect("durations");
+            assert_eq!(words[1], format!("--signal={wanted}"));
+        }
     }
 
     #[test]

@@ -1,12 +1,16 @@
 //! A job as the programs of Slurm's names show it.
 
+use std::collections::HashMap;
+
 use gpu_agent::agent::attached::filled;
 use gpu_agent::agent::slurm::ranged;
 use proto::json::{self, Ran};
 use proto::v1;
 
-use super::partitions;
+use super::fault::Fault;
+use super::getopt::Line;
 use super::states::{State, reason};
+use super::{labels, partitions};
 use crate::array::{all_indexes, join, nth_of, unstarted};
 use crate::words::numbered;
 
@@ -15,6 +19,8 @@ pub const NORMAL: &str = "normal";
 pub const DEFAULT: &str = "default";
 /// What stands for a value that there is not.
 pub const NULL: &str = "(null)";
+/// Of each process of a job without GPUs that names none.
+const DEFAULT_MEM_MIB: u64 = 1_024;
 
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
@@ -32,6 +38,55 @@ pub struct Seen {
     pub closes: Option<u64>,
     pub ran: Option<Ran>,
     pub now_ms: i64,
+    /// The row is of an earlier attempt, which ended so.
+    pub was: Option<State>,
+    pub unit: Unit,
+    /// Cores and MiB of the machines on which an ended job had a share by its GPUs, which its record does not tell.
+    pub had: Option<(u32, u64)>,
+}
+
+/// In which unit sizes are shown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Unit {
+    /// The largest that leaves a whole number, up to G.
+    #[default]
+    Fitting,
+    /// That in which Slurm keeps the value.
+    Kept,
+    /// One of `UNITS`, by its place.
+    Named(usize),
+}
+
+const UNITS: [&str; 5] = ["K", "M", "G", "T", "P"];
+
+impl Unit {
+    /// By `--units` and `--noconvert`.
+    pub fn of(line: &Line) -> Result<Self, Fault> {
+        let Some(named) = line.value("units") else {
+            return Ok(if line.has("noconvert") { Self::Kept } else { Self::Fitting });
+        };
+        let at = UNITS.iter().position(|unit| unit.eq_ignore_ascii_case(named));
+        at.map(Self::Named)
+            .ok_or_else(|| Fault::new(format!("Invalid unit type '{named}'. Possible options are 'KMGTP'")))
+    }
+
+    /// `64G`, `1500M`, `1.46G`.
+    pub fn size(self, mib: u64) -> String {
+        match self {
+            Self::Fitting if mib > 0 && mib.is_multiple_of(1_024) => format!("{}G", mib / 1_024),
+            Self::Fitting | Self::Kept => format!("{mib}M"),
+            Self::Named(at) => {
+                let (kib, each) = (mib.saturating_mul(1_024), 1 << (10 * at));
+                let digits = if kib.is_multiple_of(each) { 0 } else { 2 };
+                format!("{:.digits$}{}", kib as f64 / each as f64, UNITS[at])
+            }
+        }
+    }
+
+    /// The same for memory that was measured, which Slurm keeps in K.
+    pub fn used(self, mib: u64) -> String {
+        if matches!(self, Self::Named(_)) { self.size(mib) } else { Self::Named(0).size(mib) }
+    }
 }
 
 impl Seen {
@@ -51,16 +106,16 @@ impl Seen {
         let mut spec = job.spec.take().unwrap_or_default();
         let (shape, mut body) = (spec.shape.take().unwrap_or_default(), spec.body.take().unwrap_or_default());
         let attached = body.attached.take().unwrap_or_default();
-        Self { job, spec, shape, body, attached, gpus, tasks: Vec::new(), are_over: false, closes: None, ran, now_ms }
+        Self { job, spec, shape, body, attached, gpus, ran, now_ms, ..Self::default() }
     }
 
     pub fn state(&self) -> State {
-        if self.tasks.is_empty() { State::of(&self.job) } else { self.state_of_tasks() }
+        self.was.unwrap_or_else(|| if self.tasks.is_empty() { State::of(&self.job) } else { self.state_of_tasks() })
     }
 
     /// As the accounting has it.
     pub fn recorded(&self) -> State {
-        if self.tasks.is_empty() { State::recorded(&self.job) } else { self.state_of_tasks() }
+        if self.tasks.is_empty() && self.was.is_none() { State::recorded(&self.job) } else { self.state() }
     }
 
     fn state_of_tasks(&self) -> State {
@@ -71,14 +126,63 @@ impl Seen {
         reason(self.state(), &self.job.reason_code)
     }
 
-    /// One of the tasks that the row stands for.
-    pub fn task(&self, index: u32) -> Self {
+    /// The tasks that the row stands for.
+    pub fn each_task(&self) -> impl Iterator<Item = Self> {
+        self.tasks.iter().flat_map(|range| range.first..=range.last).map(|index| self.task(index))
+    }
+
+    fn task(&self, index: u32) -> Self {
         let mut task = self.clone();
         let ranges = self.spec.array.as_ref().map(|array| array.ranges.as_slice()).unwrap_or_default();
         let nth = nth_of(ranges, index).unwrap_or_default();
         (task.job.array_job_id, task.job.array_index) = (self.job.id, index);
         task.job.id = self.job.id + 1 + u64::from(nth);
         task
+    }
+
+    /// A row for each attempt before the one that this row tells of.
+    pub fn earlier(&self) -> Vec<Self> {
+        let attempts = &self.job.attempts;
+        // `ran` is about the newest attempt, and relates the cluster's clock to wall time.
+        let newest_ms = if self.job.token == 0 {
+            attempts.last().map_or(0, |it| it.started_clock_ms)
+        } else {
+            self.job.started_clock_ms
+        };
+        let unix_ms =
+            |clock_ms: u64| Some(self.ran?.started_unix_ms - i64::try_from(newest_ms.checked_sub(clock_ms)?).ok()?);
+        let row = |attempt: &v1::Attempt| {
+            let run_ms = json::run_ms(attempt);
+            let started = unix_ms(attempt.started_clock_ms).filter(|_| attempt.started_clock_ms > 0);
+            let job = v1::Job {
+                attempt: attempt.attempt,
+                attempts: vec![attempt.clone()],
+                parts: Vec::new(),
+                result: Some(v1::Result::default()),
+                ended_unix_ms: started.map_or(0, |started| started + run_ms),
+                ..self.job.clone()
+            };
+            let was = match attempt.verdict.as_str() {
+                "LOST" => State::NodeFail,
+                _ if attempt.preemptor_id != 0 => State::Preempted,
+                _ => State::Requeued,
+            };
+            let ran = started.map(|started_unix_ms| Ran { started_unix_ms, run_ms });
+            Self { job, ran, was: Some(was), ..self.clone() }
+        };
+        let own = usize::from(self.job.result.is_some());
+        attempts.iter().take(attempts.len().saturating_sub(own)).map(row).collect()
+    }
+
+    /// Leaves of its run what lies between these times, in Unix ms.
+    pub fn truncate(&mut self, from_ms: i64, to_ms: i64) {
+        let Some(ran) = &mut self.ran else { return };
+        let ended_ms = ran.started_unix_ms + ran.run_ms;
+        ran.started_unix_ms = ran.started_unix_ms.max(from_ms).min(to_ms);
+        ran.run_ms = (ended_ms.min(to_ms) - ran.started_unix_ms).max(0);
+        if ended_ms > to_ms {
+            self.job.ended_unix_ms = to_ms;
+        }
     }
 
     /// `17`, of a task `17_5`, and of tasks that have not started `17_[8-99%4]`.
@@ -125,7 +229,7 @@ impl Seen {
     }
 
     pub fn comment(&self) -> String {
-        self.spec.labels.get("comment").cloned().unwrap_or_default()
+        labels::comment(&self.spec.labels)
     }
 
     /// The machines of the attempt that runs, or ran last.
@@ -152,7 +256,24 @@ impl Seen {
     pub fn cpus(&self) -> u32 {
         let has: u32 = self.job.parts.iter().map(|part| part.cores).sum();
         let asked = self.shape.cores_per_rank.max(1) * self.ranks() * self.node_count();
-        if has > 0 { has } else { asked }
+        let had = self.had.filter(|_| self.shape.cores_per_rank == 0).map(|(cores, _)| cores);
+        if has > 0 { has } else { had.unwrap_or(asked) }
+    }
+
+    /// Whether it has ended, and had a share of cores or memory by its GPUs.
+    pub fn had_a_share(&self) -> bool {
+        let is_open = self.shape.cores_per_rank == 0 || self.shape.mem_mib_per_rank == 0;
+        self.job.result.is_some() && !self.job.attempts.is_empty() && self.gpus > 0 && is_open
+    }
+
+    /// That share, by the machines as they are now.
+    pub fn share_of(&self, machines: &HashMap<String, v1::Node>) -> Option<(u32, u64)> {
+        let gpus = self.gpus / self.node_count();
+        self.nodes().into_iter().try_fold((0, 0), |(cores, mem_mib), name| {
+            let node = machines.get(name)?;
+            let all = u32::try_from(node.gpus.len()).ok().filter(|all| *all > 0)?;
+            Some((cores + (node.cores * gpus / all).max(1), mem_mib + node.mem_mib * u64::from(gpus) / u64::from(all)))
+        })
     }
 
     fn ranks(&self) -> u32 {
@@ -162,18 +283,37 @@ impl Seen {
     /// Memory on each machine; 0 = not known before the job starts.
     pub fn node_mem_mib(&self) -> u64 {
         let has = self.job.parts.first().map_or(0, |part| part.mem_mib);
-        if has > 0 { has } else { self.shape.mem_mib_per_rank * u64::from(self.ranks()) }
+        let each = if self.gpus == 0 && self.shape.mem_mib_per_rank == 0 {
+            DEFAULT_MEM_MIB
+        } else {
+            self.shape.mem_mib_per_rank
+        };
+        match (has, each) {
+            (0, 0) => self.had.map_or(0, |(_, mem_mib)| mem_mib / u64::from(self.node_count())),
+            (0, each) => each * u64::from(self.ranks()),
+            (has, _) => has,
+        }
     }
 
     /// The number of tasks that the job was submitted with.
     pub fn ntasks(&self) -> u32 {
-        self.ranks() * self.node_count()
+        let told = self.spec.labels.get(labels::TASKS).and_then(|tasks| tasks.parse().ok());
+        told.unwrap_or_else(|| self.ranks() * self.node_count())
+    }
+
+    pub fn cpus_of_task(&self) -> u32 {
+        (self.shape.cores_per_rank * self.ranks() * self.node_count() / self.ntasks().max(1)).max(1)
+    }
+
+    /// Memory on all machines.
+    pub fn mem_mib(&self) -> u64 {
+        self.node_mem_mib() * u64::from(self.node_count())
     }
 
     /// `cpu=8,mem=64G,node=1,billing=8,gres/gpu=2`.
     pub fn tres(&self) -> String {
-        let mem_mib = self.node_mem_mib() * u64::from(self.node_count());
-        let mem = if mem_mib == 0 { String::new() } else { format!(",mem={}", size(mem_mib)) };
+        let mem_mib = self.mem_mib();
+        let mem = if mem_mib == 0 { String::new() } else { format!(",mem={}", self.unit.size(mem_mib)) };
         let gpus = if self.gpus == 0 { String::new() } else { format!(",gres/gpu={}", self.gpus) };
         let cpus = self.cpus();
         format!("cpu={cpus}{mem},node={},billing={cpus}{gpus}", self.node_count())
@@ -278,11 +418,6 @@ fn never_started(job: &v1::Job) -> Vec<v1::IndexRange> {
     never
 }
 
-/// `64G`, `1500M`.
-pub fn size(mib: u64) -> String {
-    if mib > 0 && mib.is_multiple_of(1_024) { format!("{}G", mib / 1_024) } else { format!("{mib}M") }
-}
-
 /// The text, or another one where it is empty.
 pub fn or(text: &str, none: &str) -> String {
     if text.is_empty() { none.to_owned() } else { text.to_owned() }
@@ -332,6 +467,40 @@ mod tests {
         let has = row(&runs, Some(Ran { started_unix_ms: 1_000_000, run_ms: 65_000 }));
         assert_eq!((has.node_list().as_str(), has.run_s()), ("n[01-02]", 65));
         assert_eq!((has.tres().as_str(), has.ends_ms()), ("cpu=24,mem=4G,node=2,billing=24,gres/gpu=8", 4_600_000));
+
+        let attempts = vec![v1::Attempt { nodes: vec!["n01".into(), "n02".into()], ..Default::default() }];
+        let mut ended =
+            row(&v1::Job { result: Some(v1::Result::default()), attempts, parts: Vec::new(), ..runs }, None);
+        ended.shape.cores_per_rank = 0;
+        let node = v1::Node { cores: 64, mem_mib: 8_192, gpus: vec![v1::Gpu::default(); 8], ..Default::default() };
+        ended.had = ended.share_of(&["n01", "n02"].map(|name| (name.to_owned(), node.clone())).into());
+        assert_eq!((ended.had_a_share(), ended.tres().as_str()), (true, "cpu=64,mem=8G,node=2,billing=64,gres/gpu=8"));
+    }
+
+    #[test]
+    fn earlier_attempts_have_rows_with_their_own_times() {
+        let attempt = |verdict: &str, started_clock_ms, ended_clock_ms| v1::Attempt {
+            verdict: verdict.into(),
+            started_clock_ms,
+            ended_clock_ms,
+            ..Default::default()
+        };
+        let attempts = vec![attempt("LOST", 1_000, 3_000), attempt("PREEMPTED", 5_000, 9_000)];
+        let job =
+            v1::Job { state: "RUNNING".into(), token: 7, started_clock_ms: 10_000, attempts, ..Default::default() };
+        let mut runs = Seen::rows(job, Some(Ran { started_unix_ms: 110_000, run_ms: 60_000 }), 0).remove(0);
+        let told = |seen: &Seen| (seen.recorded().name(), seen.started_ms(), seen.run_s(), seen.ended_ms());
+        let earlier: Vec<_> = runs.earlier().iter().map(told).collect();
+        assert_eq!(earlier, [("NODE_FAIL", 101_000, 2, 103_000), ("REQUEUED", 105_000, 4, 109_000)]);
+        runs.truncate(120_000, 150_000);
+        assert_eq!(told(&runs), ("RUNNING", 120_000, 30, 150_000));
+    }
+
+    #[test]
+    fn sizes_are_in_the_unit_that_is_asked_for() {
+        let units = [Unit::Fitting, Unit::Kept, Unit::Named(2)];
+        assert_eq!(units.map(|unit| unit.size(2_048)), ["2G", "2048M", "2G"]);
+        assert_eq!(units.map(|unit| unit.used(1_500)), ["1536000K", "1536000K", "1.46G"]);
     }
 
     #[test]

@@ -17,10 +17,13 @@ pub enum State {
     NodeFail,
     Deadline,
     OutOfMemory,
+    /// Of an earlier attempt, as the next one.
+    Preempted,
+    Requeued,
 }
 
 /// Each state with its full and its short name.
-const STATES: [(State, &str, &str); 11] = [
+const STATES: [(State, &str, &str); 13] = [
     (State::Pending, "PENDING", "PD"),
     (State::Configuring, "CONFIGURING", "CF"),
     (State::Running, "RUNNING", "R"),
@@ -32,17 +35,17 @@ const STATES: [(State, &str, &str); 11] = [
     (State::NodeFail, "NODE_FAIL", "NF"),
     (State::Deadline, "DEADLINE", "DL"),
     (State::OutOfMemory, "OUT_OF_MEMORY", "OOM"),
+    (State::Preempted, "PREEMPTED", "PR"),
+    (State::Requeued, "REQUEUED", "RQ"),
 ];
 /// The states of jobs that have not ended.
 pub const LIVE: [State; 4] = [State::Pending, State::Configuring, State::Running, State::Completing];
 /// Slurm's states that no job has here. Clients name them in lists.
-const OTHERS: [(&str, &str); 12] = [
+const OTHERS: [(&str, &str); 10] = [
     ("SUSPENDED", "S"),
-    ("PREEMPTED", "PR"),
     ("BOOT_FAIL", "BF"),
     ("LAUNCH_FAILED", "LF"),
     ("RECONFIG_FAIL", "RF"),
-    ("REQUEUED", "RQ"),
     ("REQUEUE_FED", "RF"),
     ("REQUEUE_HOLD", "RH"),
     ("RESIZING", "RS"),

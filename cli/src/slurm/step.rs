@@ -1,7 +1,7 @@
 //! Commands within a job that runs, by `ares exec`.
 
 use std::io;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use super::fault::Fault;
 use crate::words::{signal_name, signal_number};
@@ -11,14 +11,20 @@ use crate::words::{signal_name, signal_number};
 pub enum Whom {
     /// What srun started.
     Steps,
+    /// The same of one step.
+    Step(u32),
     /// The batch script's shell alone.
     Batch,
     All,
 }
 
-/// Sends the signal `$1` to the processes of this attempt that `$2` means. It and its own helpers ignore the signal.
+/// Marks a process that only stands for a task on another machine: the task gets its signals there.
+pub const STANDS_IN: &str = "ARES_FOR_TASK";
+
+/// Sends the signal `$1` to the processes of this attempt that `$2` means. It and its own helpers ignore the signal. srun
+/// is left out, since it would pass the signal on to tasks that have it.
 const SEND: &str = r#"
-trap '' "$1"
+trap '' "$1" 2>/dev/null
 line='
 '
 leads() {
@@ -29,11 +35,15 @@ leads() {
 for dir in /proc/[0-9]*; do
     own=$(tr '\0' '\n' <"$dir/environ")
     case "$line$own$line" in
+        *"${line}ARES_FOR_TASK="*) continue ;;
         *"${line}ARES_FENCING_TOKEN=$ARES_FENCING_TOKEN$line"*) ;;
         *) continue ;;
     esac
     id=${dir#/proc/}
-    case "$2:$line$own" in
+    case "$id:$(cat "$dir/comm")" in "$$":* | *:srun) continue ;; esac
+    case "$2:$line$own$line" in
+        [0-9]*"${line}SLURM_STEP_ID=$2$line"*) kill -s "$1" "$id" ;;
+        [0-9]*) ;;
         all:* | "steps:"*"${line}SLURM_STEP_ID="*) kill -s "$1" "$id" ;;
         "batch:"*"${line}SLURM_STEP_ID="* | steps:*) ;;
         *) leads "$id" "$(cat "$dir/stat")" && kill -s "$1" "$id" ;;
@@ -54,18 +64,22 @@ pub fn send(job_id: u64, rank: u32, signal: &str, whom: Whom) -> Result<(), Faul
     let name = signal_number(signal).and_then(signal_name);
     let name = name.ok_or_else(|| Fault::new(format!("Unknown job signal: {signal}")))?;
     let whom = match whom {
-        Whom::Steps => "steps",
-        Whom::Batch => "batch",
-        Whom::All => "all",
+        Whom::Steps => "steps".to_owned(),
+        Whom::Step(number) => number.to_string(),
+        Whom::Batch => "batch".to_owned(),
+        Whom::All => "all".to_owned(),
     };
-    let sent = beside(job_id, rank)?.args(["--", "sh", "-c", SEND, "sh", name, whom]).status()?;
-    if sent.success() { Ok(()) } else { Err(Fault::new(format!("Kill job error on job id {job_id}"))) }
+    let sent = beside(job_id, rank)?.args(["--", "sh", "-c", SEND, "sh", name, &whom]).stdin(Stdio::null()).output()?;
+    let why = String::from_utf8_lossy(&sent.stderr);
+    let failed =
+        || Fault::new(format!("Kill job error on job id {job_id}: {}", why.trim().trim_start_matches("ares: ")));
+    sent.status.success().then_some(()).ok_or_else(failed)
 }
 
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::{CommandExt, ExitStatusExt};
-    use std::process::{Child, Stdio};
+    use std::process::Child;
 
     use super::*;
 
@@ -103,5 +117,7 @@ mod tests {
         assert_eq!(got("steps"), [false, true, false]);
         assert_eq!(got("batch"), [true, false, false]);
         assert_eq!(got("all"), [true, true, false]);
+        assert_eq!(got("0"), [false, true, false]);
+        assert_eq!(got("10"), [false; 3]);
     }
 }

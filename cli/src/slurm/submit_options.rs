@@ -6,6 +6,7 @@ use super::listed::{Opt, opt};
 
 const NO_BUFFERS: &str = "there are no burst buffers";
 const NO_MAIL: &str = "accepted, and no mail is sent: sbatch --wait and scontrol tell the end";
+const TOGETHER: &str = "--switches=1 keeps its machines together";
 const NO_IMAGE: &str = "--container-image names an image";
 const OWN_CORES: &str = "all cores of a job are its own: --cpus-per-task";
 
@@ -20,6 +21,7 @@ pub const SHARED: &[Opt] = &[
     opt("cluster-constraint", '\0', Value, Idle),
     opt("clusters", 'M', Value, But("ares is the only one")),
     opt("comment", '\0', Value, Yes),
+    opt("consolidate-segments", '\0', Nothing, No(TOGETHER)),
     opt("constraint", 'C', Value, But("names labels of machines, such as ssd or 'rack=r1|rack=r2'")),
     opt("container", '\0', Value, No(NO_IMAGE)),
     opt("container-env", '\0', Value, Yes),
@@ -36,10 +38,15 @@ pub const SHARED: &[Opt] = &[
     opt("cpus-per-task", 'c', Value, Yes),
     opt("deadline", '\0', Value, Yes),
     opt("delay-boot", '\0', Value, Idle),
-    opt("dependency", 'd', Value, But("afterok, afterany, afternotok and aftercorr, all of them together")),
+    opt("dependency", 'd', Value, But("afterok, afterany, afternotok, aftercorr and singleton, all of them together")),
     opt("distribution", 'm', Value, But("tasks are in blocks")),
     opt("exclude", 'x', Value, Yes),
-    opt("exclusive", '\0', Perhaps, But("the job gets all cores of its machines, so that no other fits there")),
+    opt(
+        "exclusive",
+        '\0',
+        Perhaps,
+        But("machines of the most common size that fits: all cores, and all GPUs if none are named"),
+    ),
     opt("extra", '\0', Value, Idle),
     opt("extra-node-info", 'B', Value, Idle),
     opt("gpu-bind", '\0', Value, Idle),
@@ -62,6 +69,7 @@ pub const SHARED: &[Opt] = &[
     opt("mem-bind", '\0', Value, Idle),
     opt("mem-per-cpu", '\0', Value, Yes),
     opt("mem-per-gpu", '\0', Value, Yes),
+    opt("mem-update", '\0', Value, No("a job keeps the memory that it has asked for")),
     opt("mincpus", '\0', Value, No("--cpus-per-task")),
     opt("network", '\0', Value, Idle),
     opt("nice", '\0', Perhaps, Yes),
@@ -70,13 +78,14 @@ pub const SHARED: &[Opt] = &[
     opt("no-container-remap-root", '\0', Nothing, Idle),
     opt("no-kill", 'k', Perhaps, Idle),
     opt("nodefile", 'F', Value, No("--nodelist")),
-    opt("nodelist", 'w', Value, But("the job runs on these machines alone")),
+    opt("nodelist", 'w', Value, But("the job runs on these machines alone; without --nodes on all of them")),
     opt("nodes", 'N', Value, But("of a range the least")),
     opt("ntasks", 'n', Value, Yes),
     opt("ntasks-per-core", '\0', Value, Idle),
     opt("ntasks-per-gpu", '\0', Value, Yes),
     opt("ntasks-per-node", '\0', Value, Yes),
     opt("ntasks-per-socket", '\0', Value, Idle),
+    opt("oom-kill-step", '\0', Perhaps, No("srun --kill-on-bad-exit ends a step with its first failure")),
     opt("overcommit", 'O', Nothing, Idle),
     opt("oversubscribe", 's', Nothing, Idle),
     opt("partition", 'p', Value, Yes),
@@ -88,11 +97,15 @@ pub const SHARED: &[Opt] = &[
     opt("quiet", 'Q', Nothing, Yes),
     opt("reboot", '\0', Nothing, No("machines are not booted for a job")),
     opt("reservation", '\0', Value, Yes),
+    opt("resources", '\0', Value, No("--licenses")),
     opt("resv-ports", '\0', Perhaps, Idle),
-    opt("segment", '\0', Value, No("--switches=1 keeps its machines together")),
+    opt("runtime", '\0', Value, No(NO_IMAGE)),
+    opt("segment", '\0', Value, No(TOGETHER)),
     opt("signal", '\0', Value, But("also the script's shell gets it, if it catches it")),
     opt("sockets-per-node", '\0', Value, Idle),
     opt("spread-job", '\0', Nothing, Idle),
+    opt("spread-segments", '\0', Nothing, No(TOGETHER)),
+    opt("stepmgr", '\0', Nothing, Idle),
     opt("switches", '\0', Value, But("1 keeps the machines at one switch if there is room")),
     opt("thread-spec", '\0', Value, No(OWN_CORES)),
     opt("threads-per-core", '\0', Value, Idle),
@@ -109,9 +122,10 @@ pub const SHARED: &[Opt] = &[
 pub const ALIASES: &[(&str, &str)] = &[("tasks-per-node", "ntasks-per-node"), ("cluster", "clusters")];
 
 /// Those that `request` reads by itself, since they have no counterpart.
-pub const OWN: [&str; 22] = [
+pub const OWN: [&str; 23] = [
     "begin",
     "clusters",
+    "comment",
     "deadline",
     "distribution",
     "error",

@@ -2,6 +2,7 @@
 
 use super::fault::Fault;
 use super::getopt::Line;
+use crate::output::visible;
 
 /// A column that a format can name. One of a negative width is aligned to the left.
 #[derive(Debug)]
@@ -58,6 +59,11 @@ impl<T: 'static> Table<T> {
         Ok(Self { columns: named.map(one).collect::<Result<_, _>>()?, style, with_heads: !line.has("noheader") })
     }
 
+    /// Whether one of these columns is shown.
+    pub fn has_any(&self, names: &[&str]) -> bool {
+        self.columns.iter().any(|(column, _)| names.contains(&column.name))
+    }
+
     pub fn lines(&self, rows: &[T]) -> Vec<String> {
         let heads = self.with_heads.then(|| self.line(|column| column.name.to_owned()));
         let rule = (self.with_heads && self.style == Style::Aligned).then(|| {
@@ -69,7 +75,7 @@ impl<T: 'static> Table<T> {
     }
 
     fn line(&self, value: impl Fn(&Column<T>) -> String) -> String {
-        let values = self.columns.iter().map(|(column, width)| (value(column), *width));
+        let values = self.columns.iter().map(|(column, width)| (visible(&value(column)), *width));
         match &self.style {
             Style::Aligned => values.map(|(value, width)| cell(&value, width) + " ").collect(),
             Style::Ended(delimiter) => values.map(|(value, _)| value + delimiter).collect(),

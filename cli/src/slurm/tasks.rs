@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, create_dir_all};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -14,16 +14,16 @@ use gpu_agent::agent::attached::filled;
 use gpu_agent::agent::slurm::{ranged, repeated};
 use gpu_agent::discovery::amd::SELECTED;
 use gpu_agent::shim::steps::keeper::selecting;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::set_parent_process_death_signal;
 
 use super::fault::Fault;
 use super::layout::{Gpus, Part};
-use super::step::beside;
+use super::step::{STANDS_IN, Whom, beside, send};
 
 /// Variables of one machine or process, which must not follow a task to another one.
-const OF_MACHINE: [&str; 10] = [
+const OF_MACHINE: [&str; 13] = [
     "CUDA_VISIBLE_DEVICES",
     "ROCR_VISIBLE_DEVICES",
     "HIP_VISIBLE_DEVICES",
@@ -32,6 +32,9 @@ const OF_MACHINE: [&str; 10] = [
     "OLDPWD",
     "PWD",
     "SHLVL",
+    "SLURM_GPUS_ON_NODE",
+    "SLURM_JOB_GPUS",
+    "SLURM_STEP_GPUS",
     "TMPDIR",
     "_",
 ];
@@ -109,6 +112,23 @@ fn signal_all(running: &BTreeMap<u32, Pid>, signal: Signal) {
 }
 
 impl Step {
+    /// From now on SIGUSR1 and SIGUSR2 for srun go to its tasks, as batch scripts expect that pass a warning on. They are
+    /// waited for and not caught, since the warning of `--signal` goes to each process that catches it: tasks would get it
+    /// twice. Call it while there is no other thread.
+    pub fn pass_signals_on(&self) -> io::Result<()> {
+        let signals = Signal::SIGUSR1 | Signal::SIGUSR2;
+        signals.thread_block()?;
+        let (job_id, whom) = (self.job_id, Whom::Step(self.number));
+        let ranks: Vec<u32> = self.parts.iter().map(|part| part.place.rank).collect();
+        thread::spawn(move || {
+            while let Ok(signal) = signals.wait() {
+                let faults = ranks.iter().filter_map(|rank| send(job_id, *rank, signal.as_str(), whom).err());
+                faults.for_each(|fault| eprintln!("{}", fault.lines("srun")));
+            }
+        });
+        Ok(())
+    }
+
     /// Runs the tasks, and returns the highest exit code.
     pub fn run(&self) -> Result<u8, Fault> {
         let tasks = self.tasks();
@@ -189,6 +209,13 @@ impl Step {
             true => self.here(task),
             false => self.there(task)?,
         };
+        // It ends with srun.
+        let prepare = || -> io::Result<()> {
+            SigSet::empty().thread_set_mask()?;
+            Ok(set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?)
+        };
+        // SAFETY: between fork and exec it only makes two system calls.
+        unsafe { command.pre_exec(prepare) };
         command.stdin(self.input(task)?);
         let is_own = |sink: &Sink| self.labelled && *sink == Sink::Own;
         let stderr = self.stderr.as_ref().unwrap_or(&self.stdout);
@@ -207,13 +234,13 @@ impl Step {
         Ok((child, stdout.into_iter().chain(stderr).collect()))
     }
 
-    /// A child of srun, which ends with it.
     fn here(&self, task: &Task<'_>) -> Command {
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]).env_clear().envs(&self.env).envs(self.variables(task)).current_dir(&self.dir);
         command.envs(self.visible(task));
-        // SAFETY: between fork and exec it only makes one system call.
-        unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(rustix::process::Signal::TERM))?)) };
+        let own = task.part.gpus.join(",");
+        let gpus = if own.is_empty() { task.part.place.gpus.join(",") } else { own };
+        command.envs((!gpus.is_empty()).then_some(("SLURM_STEP_GPUS", gpus)));
         command
     }
 
@@ -230,7 +257,7 @@ impl Step {
         for name in self.env.keys().chain(own.keys()).filter(|name| travels(name)) {
             command.args(["--env", name]);
         }
-        command.envs(&self.env).envs(&own).arg("--").args(&self.command);
+        command.envs(&self.env).envs(&own).env(STANDS_IN, "1").arg("--").args(&self.command);
         Ok(command)
     }
 
@@ -249,6 +276,8 @@ impl Step {
         let all: u32 = counts.iter().sum();
         let nodes = ranged(self.parts.iter().map(|part| part.place.name.as_str()));
         let number = self.number.to_string();
+        let first = task.rank - task.local;
+        let beside: Vec<String> = (first..first + task.part.tasks).map(|rank| rank.to_string()).collect();
         let values = [
             ("SLURM_JOB_ID", self.job_id.to_string()),
             ("SLURM_JOBID", self.job_id.to_string()),
@@ -256,6 +285,7 @@ impl Step {
             ("SLURM_STEPID", number),
             ("SLURM_PROCID", task.rank.to_string()),
             ("SLURM_LOCALID", task.local.to_string()),
+            ("SLURM_GTIDS", beside.join(",")),
             ("SLURM_NODEID", task.node.to_string()),
             ("SLURMD_NODENAME", task.part.place.name.clone()),
             ("SLURM_NTASKS", all.to_string()),
@@ -268,7 +298,8 @@ impl Step {
             ("SLURM_STEP_NUM_TASKS", all.to_string()),
             ("SLURM_STEP_TASKS_PER_NODE", repeated(&counts)),
         ];
-        values.map(|(name, value)| (name.to_owned(), value)).to_vec()
+        let launcher = self.env.get("MASTER_ADDR").map(|address| ("SLURM_LAUNCH_NODE_IPADDR", address.clone()));
+        values.into_iter().chain(launcher).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     /// What is typed or piped here goes to one task.
@@ -330,19 +361,36 @@ fn travels(name: &str) -> bool {
     !name.starts_with("ARES_") && !OF_MACHINE.contains(&name)
 }
 
-/// Passes lines on with a label before each.
-fn pass_on(from: impl Read + Send + 'static, label: String, mut to: impl Write + Send + 'static) -> JoinHandle<()> {
+/// Passes lines on with a label before each. A progress bar, which returns to the beginning of its line, does not wait for
+/// the line's end.
+fn pass_on(mut from: impl Read + Send + 'static, label: String, mut to: impl Write + Send + 'static) -> JoinHandle<()> {
     thread::spawn(move || {
-        let mut from = BufReader::new(from);
-        let mut line = Vec::new();
-        while from.read_until(b'\n', &mut line).is_ok_and(|count| count > 0) {
-            let labelled = [label.as_bytes(), &line].concat();
-            if to.write_all(&labelled).and_then(|()| to.flush()).is_err() {
+        let (mut buffer, mut begun) = (vec![0; 64 << 10], Vec::new());
+        loop {
+            let count = from.read(&mut buffer).unwrap_or(0);
+            begun.extend_from_slice(&buffer[..count]);
+            let text = labelled(&mut begun, &label, count == 0);
+            if to.write_all(&text).and_then(|()| to.flush()).is_err() || count == 0 {
                 break;
             }
-            line.clear();
         }
     })
+}
+
+/// Takes the lines that have their end out of `begun`, or all.
+fn labelled(begun: &mut Vec<u8>, label: &str, all: bool) -> Vec<u8> {
+    let (mut text, mut taken) = (Vec::new(), 0);
+    for (at, byte) in begun.iter().enumerate() {
+        let next = begun.get(at + 1);
+        // Of `\r\n` the second ends the line.
+        if *byte == b'\n' || *byte == b'\r' && next.is_some_and(|next| *next != b'\n') || all && next.is_none() {
+            text.extend_from_slice(label.as_bytes());
+            text.extend_from_slice(&begun[taken..=at]);
+            taken = at + 1;
+        }
+    }
+    begun.drain(..taken);
+    text
 }
 
 #[cfg(test)]
@@ -386,6 +434,13 @@ mod tests {
         assert_eq!(step.run(), Ok(1), "the highest code");
         let told = |rank| std::fs::read_to_string(dir.path().join(format!("out.{rank}"))).unwrap_or_default();
         assert_eq!([told(0), told(1)], ["0/2 3 2 GPU-a\n", "1/2 3 2 GPU-b\n"]);
+    }
+
+    #[test]
+    fn a_progress_bar_gets_its_label_at_once() {
+        let mut begun = b"a\r\n1 %\r2 %".to_vec();
+        assert_eq!(labelled(&mut begun, "0: ", false), b"0: a\r\n0: 1 %\r");
+        assert_eq!((labelled(&mut begun, "0: ", true), begun), (b"0: 2 %".to_vec(), Vec::new()));
     }
 
     #[test]

@@ -25,7 +25,7 @@ pub fn limit_ms(option: &str, text: &str) -> Result<u64, Failure> {
     }
 }
 
-/// `1:05`, `2:01:05`, `1-02:01:05`: as squeue prints the time that a job has run.
+/// `1:05`, `2:01:05`, `1-02:01:05`: as squeue and sinfo print it.
 pub fn short_span(seconds: i64) -> String {
     let (days, hours, minutes, seconds) = parts(seconds);
     match (days, hours) {
@@ -35,7 +35,7 @@ pub fn short_span(seconds: i64) -> String {
     }
 }
 
-/// `00:01:05`, `1-02:01:05`: as sacct, sinfo and scontrol print it.
+/// `00:01:05`, `1-02:01:05`: as sacct and scontrol print it.
 pub fn full_span(seconds: i64) -> String {
     let (days, hours, minutes, seconds) = parts(seconds);
     let days = if days == 0 { String::new() } else { format!("{days}-") };

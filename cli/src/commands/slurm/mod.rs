@@ -99,6 +99,11 @@ fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, Fa
     run(line, &global()?)
 }
 
+/// Prints lines, many with each write.
+fn print_all(lines: &[String]) {
+    lines.chunks(1_024).for_each(|some| println!("{}", some.join("\n")));
+}
+
 /// Prints lines once, or again and again with `--iterate`.
 fn print_each_time(line: &Line, lines: impl Fn() -> Result<Vec<String>, Fault>) -> Result<ExitCode, Fault> {
     let every = line.number("iterate")?;
@@ -106,7 +111,7 @@ fn print_each_time(line: &Line, lines: impl Fn() -> Result<Vec<String>, Fault>) 
         if every.is_some() {
             println!("{}", moment(jiff::Timestamp::now().as_millisecond(), ""));
         }
-        lines()?.iter().for_each(|line| println!("{line}"));
+        print_all(&lines()?);
         let Some(every) = every else { return Ok(ExitCode::SUCCESS) };
         std::thread::sleep(Duration::from_secs(every.max(1).into()));
     }

@@ -2,20 +2,20 @@
 
 use std::process::ExitCode;
 
-use proto::v1;
+use proto::Client;
 
-use super::COMMON;
-use super::sacct_fields::{COLUMNS, Row};
+use super::sacct_fields::{COLUMNS, OF_BODY, Row};
+use super::{COMMON, print_all};
 use crate::Global;
 use crate::connect::{client, runtime, shown_user};
 use crate::slurm::fault::Fault;
 use crate::slurm::filters::{Filter, is_on, nodes, passes, users};
-use crate::slurm::found::{self, Ended, Named};
+use crate::slurm::found::{self, Named, Sought};
 use crate::slurm::getopt::{Line, Program};
 use crate::slurm::listed::Here::{But, Idle, No, Yes};
 use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
-use crate::slurm::seen::Seen;
+use crate::slurm::seen::{Seen, Unit};
 use crate::slurm::states::{self, State};
 use crate::slurm::table::Table;
 use crate::slurm::times;
@@ -33,7 +33,7 @@ const OPTIONS: &[Opt] = &[
     opt("allclusters", 'L', Nothing, Idle),
     opt("allocations", 'X', Nothing, Yes),
     opt("allusers", 'a', Nothing, Yes),
-    opt("array", '\0', Nothing, Idle),
+    opt("array", '\0', Nothing, Yes),
     opt("associations", 'x', Value, No(NO_CHOICE)),
     opt("batch-script", 'B', Nothing, Yes),
     opt("brief", 'b', Nothing, Yes),
@@ -41,14 +41,16 @@ const OPTIONS: &[Opt] = &[
     opt("completion", 'c', Nothing, No(HERE)),
     opt("constraints", 'C', Value, No(NO_CHOICE)),
     opt("delimiter", '\0', Value, Yes),
-    opt("duplicates", 'D', Nothing, Idle),
+    opt("duplicates", 'D', Nothing, Yes),
     opt("endtime", 'E', Value, Yes),
     opt("env-vars", '\0', Nothing, No("a job's environment is for its machines alone")),
+    opt("expand-patterns", '\0', Nothing, But("the names of files are always filled in")),
     opt("federation", '\0', Nothing, Idle),
     opt("file", 'f', Value, No(HERE)),
     opt("flags", 'F', Value, No(NO_CHOICE)),
     opt("format", 'o', Value, But("columns that Ares does not measure are empty")),
     opt("gid", 'g', Value, No(NO_CHOICE)),
+    opt("group", '\0', Value, No(NO_CHOICE)),
     opt("help", 'h', Nothing, Yes),
     opt("helpformat", 'e', Nothing, Yes),
     opt("jobs", 'j', Value, Yes),
@@ -58,7 +60,7 @@ const OPTIONS: &[Opt] = &[
     opt("name", '\0', Value, Yes),
     opt("ncpus", 'I', Value, No(NO_CHOICE)),
     opt("nnodes", 'i', Value, No(NO_CHOICE)),
-    opt("noconvert", '\0', Nothing, Idle),
+    opt("noconvert", '\0', Nothing, Yes),
     opt("nodelist", 'N', Value, Yes),
     opt("noheader", 'n', Nothing, Yes),
     opt("parsable", 'p', Nothing, Yes),
@@ -70,8 +72,9 @@ const OPTIONS: &[Opt] = &[
     opt("state", 's', Value, Yes),
     opt("timelimit-max", 'K', Value, No(NO_CHOICE)),
     opt("timelimit-min", 'k', Value, No(NO_CHOICE)),
-    opt("truncate", 'T', Nothing, Idle),
-    opt("units", '\0', Value, Idle),
+    opt("truncate", 'T', Nothing, Yes),
+    opt("uid", '\0', Value, Yes),
+    opt("units", '\0', Value, Yes),
     opt("usage", 'U', Nothing, Yes),
     opt("use-local-uid", '\0', Nothing, Idle),
     opt("user", 'u', Value, Yes),
@@ -85,13 +88,7 @@ pub static PROGRAM: Program = Program {
     operands: "",
     about: "The jobs of a time, also those that have ended: without --starttime those of today.",
     options: &[OPTIONS, COMMON],
-    aliases: &[
-        ("cluster", "clusters"),
-        ("fields", "format"),
-        ("group", "gid"),
-        ("help-fields", "helpformat"),
-        ("uid", "user"),
-    ],
+    aliases: &[("cluster", "clusters"), ("fields", "format"), ("help-fields", "helpformat")],
     variables: &[("SACCT_FORMAT", "format")],
     runs_a_command: false,
 };
@@ -126,33 +123,65 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     };
     let table = Table::new(format, COLUMNS, &line)?;
     let mut chosen = Chosen::of(&line)?;
+    let unit = Unit::of(&line)?;
     let client = client(global)?;
+    if line.has("batch-script") {
+        runtime()?.block_on(print_scripts(&client, &chosen.jobs))?;
+        return Ok(ExitCode::SUCCESS);
+    }
     // Without further words people see their own jobs, and root those of all.
-    let is_own = line.value("user").is_none() && !line.has("allusers") && chosen.jobs.is_empty();
+    let is_own = !line.has("user") && !line.has("uid") && !line.has("allusers") && chosen.jobs.is_empty();
     let is_own = is_own && !nix::unistd::getuid().is_root();
-    let seen = runtime()?.block_on(async {
+    let mut seen = runtime()?.block_on(async {
         if is_own {
             chosen.filters[0].0 = vec![shown_user(&client).await?];
         }
+        let sought = Sought {
+            ended_since_ms: Some(chosen.from_ms),
+            users: chosen.filters[0].0.clone(),
+            names: line.list("name"),
+            with_bodies: table.has_any(&OF_BODY),
+        };
         match chosen.jobs.is_empty() {
-            true => found::all(&client, Ended::Since(chosen.from_ms)).await,
+            true => found::all(&client, &sought).await,
             false => found::named(&client, &chosen.jobs, true).await,
         }
     })?;
-    let seen = seen.into_iter().filter(|seen| chosen.has(seen));
-    if line.has("batch-script") {
-        seen.for_each(|seen| print_script(&seen));
-        return Ok(ExitCode::SUCCESS);
+    // The oldest first, and in an array the tasks that have not started last.
+    seen.sort_by_cached_key(|seen| (seen.base_id(), !seen.tasks.is_empty(), seen.job.id));
+    let mut rows: Vec<Row> = Vec::new();
+    for mut seen in seen.into_iter().flat_map(|seen| apart(seen, &line)).filter(|seen| chosen.has(seen)) {
+        seen.unit = unit;
+        if line.has("truncate") {
+            seen.truncate(chosen.from_ms, chosen.to_ms);
+        }
+        rows.extend(Row::of(seen, &chosen.jobs, line.has("allocations")));
     }
-    let rows: Vec<Row> = seen.flat_map(|seen| Row::of(seen, &chosen.jobs, line.has("allocations"))).collect();
-    table.lines(&rows).iter().for_each(|line| println!("{line}"));
+    print_all(&table.lines(&rows));
     Ok(ExitCode::SUCCESS)
 }
 
-fn print_script(seen: &Seen) {
-    let v1::Attached { script, .. } = &seen.attached;
-    let script = if script.is_empty() { "NONE" } else { script };
-    println!("Batch Script for {}\n{}\n{script}", seen.id(), "-".repeat(80));
+/// The row; or those of its tasks or attempts, where the line asks for them.
+fn apart(seen: Seen, line: &Line) -> Vec<Seen> {
+    if line.has("array") && !seen.tasks.is_empty() {
+        return seen.each_task().collect();
+    }
+    let mut rows = if line.has("duplicates") { seen.earlier() } else { Vec::new() };
+    rows.push(seen);
+    rows
+}
+
+async fn print_scripts(client: &Client, jobs: &[Named]) -> Result<(), Fault> {
+    if jobs.is_empty() {
+        return Err(Fault::new("Option --batch-script requires --jobs to be set"));
+    }
+    for named in jobs {
+        let Some(job) = found::job(client, named.id).await? else { continue };
+        let script = job.spec.and_then(|spec| spec.body?.attached).unwrap_or_default().script;
+        let script = if script.is_empty() { "NONE" } else { &script };
+        println!("Batch Script for {}\n{}\n{script}", named.id, "-".repeat(80));
+    }
+    Ok(())
 }
 
 impl Chosen {

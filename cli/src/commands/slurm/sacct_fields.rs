@@ -4,13 +4,15 @@ use gpu_agent::agent::slurm::CLUSTER;
 use proto::v1;
 
 use crate::slurm::found::Named;
-use crate::slurm::seen::{Seen, size};
+use crate::slurm::seen::Seen;
 use crate::slurm::states::State;
 use crate::slurm::table::{Column, column};
 use crate::slurm::times::{cpu_time, full_span, moment};
 
 const BATCH: &str = "batch";
 const UNKNOWN: &str = "Unknown";
+/// The columns that need the body of a job.
+pub const OF_BODY: [&str; 5] = ["Container", "StdErr", "StdOut", "SubmitLine", "WorkDir"];
 
 /// A job, or its batch script.
 pub struct Row {
@@ -62,7 +64,7 @@ fn cpu_ms(row: &Row) -> u64 {
 }
 
 fn max_rss(row: &Row) -> String {
-    row.of_batch(|last| if last.peak_mem_mib == 0 { String::new() } else { format!("{}K", last.peak_mem_mib * 1_024) })
+    row.of_batch(|last| if last.peak_mem_mib == 0 { String::new() } else { row.seen.unit.used(last.peak_mem_mib) })
 }
 
 fn nodes(row: &Row) -> String {
@@ -171,7 +173,7 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("ReqCPUFreqMax", 13, nothing),
     column("ReqCPUFreqMin", 13, nothing),
     column("ReqCPUS", 8, |row| row.seen.cpus().to_string()),
-    column("ReqMem", 10, |row| row.own(|seen| size(seen.node_mem_mib()))),
+    column("ReqMem", 10, |row| row.own(|seen| seen.unit.size(seen.mem_mib()))),
     column("ReqNodes", 8, |row| row.seen.node_count().to_string()),
     column("ReqTRES", 10, |row| row.own(Seen::tres)),
     column("Reservation", 20, |row| row.own(|seen| seen.spec.reservation.clone())),

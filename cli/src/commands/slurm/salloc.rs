@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, ExitStatus};
 
 use gpu_agent::agent::slurm::variables;
-use proto::{Client, v1};
-use tokio_stream::StreamExt;
+use proto::v1;
 
 use super::COMMON;
 use crate::Global;
@@ -13,6 +12,7 @@ use crate::connect::calls::cancel;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime, user};
 use crate::signals::Signals;
+use crate::slurm::allocation::granted;
 use crate::slurm::claims::STEPS_DIR;
 use crate::slurm::fault::Fault;
 use crate::slurm::getopt::{Line, Program};
@@ -107,23 +107,6 @@ fn code_of(ended: ExitStatus) -> u8 {
     match (ended.code(), ended.signal()) {
         (Some(code), _) => (code & 0xff) as u8,
         (None, signal) => 128u8.saturating_add(signal.unwrap_or(0) as u8),
-    }
-}
-
-/// Waits until the job has its machines.
-async fn granted(follower: &Follower, job_id: u64) -> Result<v1::Job, Fault> {
-    loop {
-        let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output: false }).await;
-        let mut updates = follower.call(job_id, watch).await?;
-        while let Some(Ok(job)) = updates.next().await {
-            if let Some(result) = &job.result {
-                return Err(Fault::new(format!("Job allocation {job_id} has been revoked: {}", result.outcome)));
-            }
-            if job.state == "RUNNING" {
-                return Ok(job);
-            }
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 }
 

@@ -89,13 +89,13 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     }
     let client = client(global)?;
     runtime()?.block_on(async {
-        let spec = described(&client, &line, &name(&script), program(&line, script)).await?;
+        let failed = |fault: Fault| fault.behind("Batch job submission failed");
+        let spec = described(&client, &line, &name(&script), program(&line, script)).await.map_err(failed)?;
         let is_waited_for = line.has("wait");
         let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec), user: user() };
         if line.has("test-only") {
             return preview(&client, request).await;
         }
-        let failed = |fault: Fault| fault.behind("Batch job submission failed");
         let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;
         let told = match (line.has("parsable"), line.has("quiet")) {
             (true, _) => format!("{}\n", reply.job_id),

@@ -1,7 +1,9 @@
 //! `scancel`: ends jobs, or sends them a signal.
 
 use std::process::ExitCode;
+use std::time::Duration;
 
+use futures::stream::{self, StreamExt};
 use proto::{Client, reason, v1};
 
 use super::COMMON;
@@ -11,7 +13,7 @@ use crate::connect::{client, runtime, shown_user, user};
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND};
 use crate::slurm::fault::Fault;
 use crate::slurm::filters::{Filter, is_on, nodes, passes, users};
-use crate::slurm::found::{self, Ended, Named};
+use crate::slurm::found::{self, Named, Sought};
 use crate::slurm::getopt::{Line, Program};
 use crate::slurm::listed::Here::{But, Idle, No, Yes};
 use crate::slurm::listed::Takes::{Nothing, Value};
@@ -22,6 +24,7 @@ use crate::slurm::step::{Whom, send};
 
 const OPTIONS: &[Opt] = &[
     opt("account", 'A', Value, Yes),
+    opt("admin-comment", '\0', Value, No("ares audit has the user that cancelled a job")),
     opt("batch", 'b', Nothing, Yes),
     opt("clusters", 'M', Value, But("ares is the only one")),
     opt("cron", 'c', Nothing, No("there are no jobs of cron")),
@@ -36,7 +39,8 @@ const OPTIONS: &[Opt] = &[
     opt("qos", 'q', Value, Yes),
     opt("quiet", 'Q', Nothing, Yes),
     opt("reservation", 'R', Value, Yes),
-    opt("signal", 's', Value, But("KILL, TERM and INT cancel the job")),
+    opt("sibling", '\0', Value, No("ares is the only cluster")),
+    opt("signal", 's', Value, Yes),
     opt("state", 't', Value, Yes),
     opt("user", 'u', Value, Yes),
     opt("wckey", '\0', Value, No("jobs have none")),
@@ -58,8 +62,10 @@ pub static PROGRAM: Program = Program {
     ],
     runs_a_command: false,
 };
-/// Signals that end a job.
-const ENDING: [&str; 6] = ["KILL", "TERM", "INT", "9", "15", "2"];
+/// The signal that ends a job. Others are only sent: submitit plays a preemption with SIGTERM.
+const ENDING: [&str; 2] = ["KILL", "9"];
+/// Cancels that are under way at a time.
+const AT_ONCE: usize = 64;
 
 /// Options that choose jobs.
 const CHOICES: [&str; 9] = ["account", "me", "name", "nodelist", "partition", "qos", "reservation", "state", "user"];
@@ -76,31 +82,62 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     }
     let client = client(global)?;
     let runtime = runtime()?;
+    let signal = line.value("signal").map(|signal| signal.to_ascii_uppercase());
+    let signal = signal.as_deref().map(|signal| signal.trim_start_matches("SIG"));
+    // A step ends alone: its job goes on.
+    let (steps, named): (Vec<Named>, Vec<Named>) =
+        named.into_iter().partition(|one| one.step.as_deref().is_some_and(|step| step != "batch"));
+    for one in &steps {
+        let step = one.step.as_deref().unwrap_or_default();
+        let number = step.parse().map_err(|_| Fault::new(format!("Invalid job id {}.{step}", one.id)))?;
+        let seen = runtime.block_on(choose(&client, &line, std::slice::from_ref(one)))?;
+        runtime.block_on(send_all(&client, &seen, signal.unwrap_or("KILL"), Whom::Step(number)))?;
+    }
+    if named.is_empty() && !steps.is_empty() {
+        return Ok(ExitCode::SUCCESS);
+    }
     let chosen = || runtime.block_on(choose(&client, &line, &named));
-    let signal = line.value("signal").map(|signal| signal.trim_start_matches("SIG"));
     if let Some(signal) = signal.filter(|signal| !ENDING.contains(signal)) {
-        let whom = match (line.has("full"), line.has("batch")) {
+        let whom = match (line.has("full"), line.has("batch") || named.iter().any(|one| one.step.is_some())) {
             (true, _) => Whom::All,
             (_, true) => Whom::Batch,
             _ => Whom::Steps,
         };
-        for seen in chosen()? {
-            seen.job.parts.iter().try_for_each(|part| send(seen.job.id, part.first_rank, signal, whom))?;
-        }
+        let seen = chosen()?;
+        runtime.block_on(send_all(&client, &seen, signal, whom))?;
         return Ok(ExitCode::SUCCESS);
     }
     let targets: Vec<Target> = match chooses {
         true => chosen()?.into_iter().map(target).collect(),
         false => named.iter().map(|named| (named.id, named.indexes.clone())).collect(),
     };
-    let mut code = ExitCode::SUCCESS;
-    for target in targets {
-        if let Err(fault) = runtime.block_on(end(&client, target)) {
-            eprintln!("{}", fault.lines(PROGRAM.name));
-            code = ExitCode::FAILURE;
+    let ends = stream::iter(targets).map(|target| end(&client, target)).buffered(AT_ONCE);
+    let faults: Vec<Fault> = runtime.block_on(ends.filter_map(async |ended| ended.err()).collect());
+    faults.iter().for_each(|fault| eprintln!("{}", fault.lines(PROGRAM.name)));
+    Ok(if faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Sends a signal on each machine of these jobs.
+async fn send_all(client: &Client, jobs: &[Seen], signal: &str, whom: Whom) -> Result<(), Fault> {
+    /// How often to look whether the job has ended, which the cluster learns a moment later.
+    const LOOKS: u32 = 20;
+    'jobs: for Seen { job, .. } in jobs {
+        let sent = job.parts.iter().try_for_each(|part| match (whom, part.first_rank) {
+            // The other machines have no batch script, but a process that holds them: the job would end with it.
+            (Whom::Batch, 1..) => Ok(()),
+            (Whom::All, rank @ 1..) => send(job.id, rank, signal, Whom::Steps),
+            (whom, rank) => send(job.id, rank, signal, whom),
+        });
+        // The signal may end the job before its sender has answered.
+        for _ in (0..LOOKS).take_while(|_| sent.is_err()) {
+            if found::job(client, job.id).await?.is_none_or(|now| now.token != job.token || !now.ending.is_empty()) {
+                continue 'jobs;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
+        sent?;
     }
-    Ok(code)
+    Ok(())
 }
 
 fn target(seen: Seen) -> Target {
@@ -109,14 +146,16 @@ fn target(seen: Seen) -> Target {
 
 /// The jobs that have not ended, and that the line chooses.
 async fn choose(client: &Client, line: &Line, named: &[Named]) -> Result<Vec<Seen>, Fault> {
-    let mut seen = match named.is_empty() {
-        true => found::all(client, Ended::None).await?,
-        false => found::named(client, named, false).await?,
-    };
     let mut users = users(line);
     if line.has("me") {
         users.push(shown_user(client).await?);
     }
+    let mut seen = match named.is_empty() {
+        true => {
+            found::all(client, &Sought { users: users.clone(), names: line.list("name"), ..Sought::default() }).await?
+        }
+        false => found::named(client, named, false).await?,
+    };
     let (nodes, states) = (nodes(line)?, states::read(&line.list("state"))?.unwrap_or_default());
     let filters: [Filter; 6] = [
         (users, |seen| seen.job.user.clone()),

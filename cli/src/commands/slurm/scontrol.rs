@@ -7,12 +7,14 @@ use proto::{Client, v1};
 use trace_simulator::slurm::machines;
 
 use super::scontrol_show::{self as show, Record};
-use super::{COMMON, VERSION};
+use super::{COMMON, VERSION, print_all};
 use crate::Global;
+use crate::array::all_indexes;
 use crate::connect::{client, runtime, user};
 use crate::exit::Failure;
+use crate::selectors::{Found, Target, Word};
 use crate::slurm::fault::Fault;
-use crate::slurm::found::{self, Ended, Named};
+use crate::slurm::found::{self, Named, Sought};
 use crate::slurm::getopt::{Line, Program};
 use crate::slurm::listed::Here::{But, Idle, Yes};
 use crate::slurm::listed::Takes::{Nothing, Value};
@@ -77,8 +79,10 @@ fn begins(word: &str, name: &str, least: usize) -> bool {
 }
 
 fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), Fault> {
-    let what = words.first().copied().unwrap_or_default();
-    let names = words.get(1..).unwrap_or_default().join(",");
+    // `show job=17` is `show job 17`.
+    let mut words = words.iter().flat_map(|word| word.split('='));
+    let what = words.next().unwrap_or_default();
+    let names = words.collect::<Vec<_>>().join(",");
     if begins(what, "hostnames", 5) {
         return hosts(&names).map(|names| names.iter().for_each(|name| println!("{name}")));
     }
@@ -110,7 +114,10 @@ fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), Fa
             Err(Fault::new(format!("invalid entity:{what} for keyword:show")))
         }
     })?;
-    records.iter().for_each(|record: &Record| println!("{}", show::printed(record, line.has("oneliner"))));
+    if records.is_empty() && begins(what, "jobs", 1) {
+        println!("No jobs in the system");
+    }
+    print_all(&records.iter().map(|record: &Record| show::printed(record, line.has("oneliner"))).collect::<Vec<_>>());
     Ok(())
 }
 
@@ -138,7 +145,7 @@ async fn jobs(client: &Client, names: &str, details: bool) -> Result<Vec<Record>
     let load = |fault: Fault| fault.of_call("slurm_load_jobs");
     let named = Named::read_all(names).map_err(|_| load(Fault::new("Invalid job id specified")))?;
     let seen = match named.is_empty() {
-        true => found::all(client, Ended::None).await,
+        true => found::all(client, &Sought { with_bodies: true, ..Sought::default() }).await,
         false => found::named(client, &named, true).await,
     };
     let seen = seen.map_err(load)?;
@@ -148,13 +155,22 @@ async fn jobs(client: &Client, names: &str, details: bool) -> Result<Vec<Record>
     Ok(seen.iter().map(|seen| show::job(seen, details)).collect())
 }
 
-/// The job ids of `17,18_5`.
-async fn ids(client: &Client, list: &str) -> Result<Vec<u64>, Fault> {
+/// The job ids of `17,18_5,19_[1-3]`. `verb`: the command of Ares that does the same.
+async fn ids(client: &Client, list: &str, verb: &str) -> Result<Vec<u64>, Fault> {
+    let wrong = |word: &str| Fault::new(format!("Invalid job id specified: {word}"));
     let mut ids = Vec::new();
-    for word in list.split(',').filter(|word| !word.is_empty()) {
-        let job = word.parse::<crate::selectors::JobRef>();
-        let job = job.map_err(|_| Fault::new(format!("Invalid job id specified: {word}")))?;
-        ids.push(job.resolve(client).await?);
+    for Named { id, indexes, .. } in Named::read_all(list).map_err(|word| wrong(&word))? {
+        let word = if indexes.is_empty() { id.to_string() } else { format!("{id}_{}", all_indexes(&indexes)) };
+        let named: Word = word.parse().map_err(|_| wrong(&word))?;
+        for target in Found::named(client, &[named], false).await?.targets {
+            let jobs = match target {
+                Target::Job(job) => vec![job],
+                Target::Tasks(some) => some.jobs(client, verb).await?,
+            };
+            for job in jobs {
+                ids.push(job.resolve(client).await?);
+            }
+        }
     }
     match ids.is_empty() {
         true => Err(Fault::new("a job's id is missing")),
@@ -165,14 +181,20 @@ async fn ids(client: &Client, list: &str) -> Result<Vec<u64>, Fault> {
 fn steer(verb: &str, words: &[&str], global: &Global) -> Result<(), Fault> {
     let client = client(global)?;
     runtime()?.block_on(async {
-        for job_id in ids(&client, &words.join(",")).await? {
+        for job_id in ids(&client, &words.join(","), verb).await? {
             let request = v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: user() };
             let steered = match verb {
                 "requeue" => client.requeue_job(request).await,
                 "release" => client.release_job(request).await,
                 _ => client.hold_job(request).await,
             };
-            steered.map_err(|error| Fault::from(error).behind(&format!("job {job_id}")))?;
+            match steered {
+                Err(error) if error.reason() == proto::reason::ALREADY_ENDED.name => {
+                    let instead = format!("ares resubmit {} runs what has ended again", words.join(" "));
+                    return Err(Fault::new(format!("Job has already finished: {instead}")));
+                }
+                steered => steered.map_err(|error| Fault::from(error).behind(&format!("job {job_id}")))?,
+            };
         }
         Ok(())
     })
@@ -181,12 +203,20 @@ fn steer(verb: &str, words: &[&str], global: &Global) -> Result<(), Fault> {
 /// `JobId=17 TimeLimit=+30`.
 fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
     let (mut jobs, mut limit, mut wanted) = ("", None, v1::UpdateJobRequest { user: user(), ..Default::default() });
-    for word in words {
-        let (name, value) = word.split_once('=').unwrap_or((word, ""));
+    let mut words = words.iter().copied();
+    while let Some(word) = words.next() {
+        // `update job 17` is `update job=17`.
+        let (name, value) = word.split_once('=').unwrap_or_else(|| (word, words.next().unwrap_or_default()));
         let number = || value.parse().map_err(|_| Fault::new(format!("Invalid numeric value in {word}")));
         match name.to_ascii_lowercase().as_str() {
             "job" | "jobid" => jobs = value,
-            "timelimit" => limit = Some(value),
+            "timelimit" => limit = Some(value.to_owned()),
+            "timelimit+" => limit = Some(format!("+{value}")),
+            "timelimit-" => limit = Some(format!("-{value}")),
+            "arraytaskthrottle" => {
+                let instead = "cancel the tasks that wait, and submit them with another --array";
+                return Err(Fault::new(format!("update {name} can't be had: {instead}")));
+            }
             "priority" => wanted.priority = Some(number()?),
             "nice" => wanted.nice = Some(number()?),
             "qos" => wanted.priority_class = Some(value.to_owned()),
@@ -196,9 +226,9 @@ fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
     }
     let client = client(global)?;
     runtime()?.block_on(async {
-        for job_id in ids(&client, jobs).await? {
+        for job_id in ids(&client, jobs, "update").await? {
             let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..wanted.clone() };
-            if let Some(limit) = limit {
+            if let Some(limit) = &limit {
                 let now = found::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();
                 request.limit_ms = Some(changed(limit, now.limit_ms)?);
             }
@@ -221,7 +251,8 @@ fn changed(text: &str, present_ms: u64) -> Result<u64, Failure> {
 fn write_script(words: &[&str], global: &Global) -> Result<(), Fault> {
     let client = client(global)?;
     let (job_id, script) = runtime()?.block_on(async {
-        let job_id = ids(&client, words.first().copied().unwrap_or_default()).await?[0];
+        let named = Named::read_all(words.first().copied().unwrap_or_default()).unwrap_or_default();
+        let job_id = named.first().ok_or_else(|| Fault::new("a job's id is missing"))?.id;
         let body = found::job(&client, job_id).await?.and_then(|job| job.spec?.body).unwrap_or_default();
         Ok::<_, Fault>((job_id, body.attached.unwrap_or_default().script))
     })?;

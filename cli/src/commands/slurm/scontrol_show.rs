@@ -4,6 +4,7 @@ use gpu_agent::agent::slurm::{CLUSTER, ranged};
 use proto::v1;
 
 use super::VERSION;
+use crate::output::visible;
 use crate::slurm::found::MIN_JOB_AGE_MS;
 use crate::slurm::nodes::{State as NodeState, gres};
 use crate::slurm::partitions::has;
@@ -17,7 +18,7 @@ pub type Record = Vec<Vec<(&'static str, String)>>;
 
 pub fn printed(record: &Record, in_one_line: bool) -> String {
     let words = |words: &Vec<(&str, String)>| {
-        words.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
+        words.iter().map(|(name, value)| format!("{name}={}", visible(value))).collect::<Vec<_>>().join(" ")
     };
     let lines = record.iter().map(words).collect::<Vec<_>>();
     if in_one_line { lines.join(" ") } else { lines.join("\n   ") + "\n" }
@@ -83,7 +84,7 @@ pub fn job(seen: &Seen, details: bool) -> Record {
             ("NumNodes", seen.node_count().to_string()),
             ("NumCPUs", seen.cpus().to_string()),
             ("NumTasks", seen.ntasks().to_string()),
-            ("CPUs/Task", seen.shape.cores_per_rank.max(1).to_string()),
+            ("CPUs/Task", seen.cpus_of_task().to_string()),
         ],
         vec![("ReqTRES", seen.tres())],
         vec![("AllocTRES", if state == State::Pending { NULL.to_owned() } else { seen.tres() })],

@@ -29,10 +29,15 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         return Err(Fault::new("name a job: seff 17"));
     }
     let client = client(global)?;
-    let seen = runtime()?.block_on(found::named(&client, &named, true))?;
+    let mut seen = runtime()?.block_on(found::named(&client, &named, true))?;
     if seen.is_empty() {
         return Err(Fault::new("Job not found."));
     }
+    // Of an array the tasks that ran, in their order.
+    if seen.iter().any(|seen| seen.tasks.is_empty()) {
+        seen.retain(|seen| seen.tasks.is_empty());
+    }
+    seen.sort_by_cached_key(|seen| seen.job.id);
     seen.iter().for_each(|seen| print!("{}", told(seen)));
     Ok(ExitCode::SUCCESS)
 }
@@ -52,7 +57,7 @@ fn told(seen: &Seen) -> String {
     let (nodes, cpus, run_s) = (seen.node_count(), seen.cpus(), seen.run_s());
     let cpu_s = (last.cpu_ms / 1_000) as i64;
     let core_s = run_s * i64::from(cpus);
-    let mem_mib = seen.node_mem_mib() * u64::from(nodes);
+    let mem_mib = seen.mem_mib();
     let id = if seen.job.array_job_id == 0 { String::new() } else { format!("Array Job ID: {}\n", seen.id()) };
     let code = seen.exit_code();
     format!(

@@ -1,5 +1,6 @@
 //! `sinfo`: partitions and machines.
 
+use std::collections::{HashMap, HashSet};
 use std::process::ExitCode;
 
 use proto::v1;
@@ -151,29 +152,31 @@ impl Wanted {
             let node = group.nodes.first().filter(|_| self.is_by_node).map(|node| node.name.clone());
             node.into_iter().chain(pieces.iter().filter_map(of)).collect()
         };
-        let mut groups: Vec<(Vec<String>, Group)> = Vec::new();
+        let mut groups: Vec<Group> = Vec::new();
+        let (mut places, mut counted) = (HashMap::new(), HashSet::new());
         let is_wanted =
             |partition: &&v1::Partition| self.partitions.is_empty() || self.partitions.contains(&partition.name);
         for partition in partitions.iter().filter(is_wanted) {
             let mut own: Vec<&v1::Node> = nodes.iter().filter(|node| partitions::has(partition, &node.name)).collect();
             if own.is_empty() && !self.is_by_node && self.nodes.is_empty() && self.states.is_empty() {
                 let group = Group { partition: partition.clone(), nodes: Vec::new() };
-                groups.push((key(&group), group));
+                places.entry(key(&group)).or_insert(groups.len());
+                groups.push(group);
             }
             own.retain(|node| self.has(node));
             own.sort_by_key(|node| if self.is_by_node { State::Mixed } else { State::of(node) });
             for node in own {
                 let one = Group { partition: partition.clone(), nodes: vec![node.clone()] };
-                let key = key(&one);
-                match groups.iter_mut().find(|(other, _)| *other == key) {
-                    // Partitions may share machines.
-                    Some((_, group)) if group.nodes.iter().any(|other| other.name == node.name) => {}
-                    Some((_, group)) => group.nodes.push(node.clone()),
-                    None => groups.push((key, one)),
+                let at = *places.entry(key(&one)).or_insert(groups.len());
+                // Partitions may share machines.
+                match (counted.insert((at, &node.name)), groups.get_mut(at)) {
+                    (false, _) => {}
+                    (true, Some(group)) => group.nodes.extend(one.nodes),
+                    (true, None) => groups.push(one),
                 }
             }
         }
-        groups.into_iter().map(|(_, group)| group).collect()
+        groups
     }
 
     fn has(&self, node: &v1::Node) -> bool {

@@ -6,7 +6,7 @@ use proto::v1;
 use crate::slurm::columns::{Field, field};
 use crate::slurm::nodes::{State, gres};
 use crate::slurm::seen::{NULL, or};
-use crate::slurm::times::full_span;
+use crate::slurm::times::short_span;
 use crate::words::labelled;
 
 /// Columns that count or list the machines of a row.
@@ -64,7 +64,7 @@ fn partition(group: &Group) -> String {
 }
 
 fn limit(ms: u64) -> String {
-    if ms == 0 { "infinite".to_owned() } else { full_span(i64::try_from(ms / 1_000).unwrap_or(i64::MAX)) }
+    if ms == 0 { "infinite".to_owned() } else { short_span(i64::try_from(ms / 1_000).unwrap_or(i64::MAX)) }
 }
 
 fn labels(group: &Group) -> String {

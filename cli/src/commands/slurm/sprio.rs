@@ -2,14 +2,14 @@
 
 use std::process::ExitCode;
 
-use super::COMMON;
 use super::squeue_fields::FIELDS;
+use super::{COMMON, print_all};
 use crate::Global;
 use crate::connect::{client, runtime};
 use crate::slurm::columns::{by_letters, line as printed};
 use crate::slurm::fault::Fault;
 use crate::slurm::filters::{Filter, passes, users};
-use crate::slurm::found::{self, Ended, Named};
+use crate::slurm::found::{self, Named, Sought};
 use crate::slurm::getopt::{Line, Program};
 use crate::slurm::listed::Here::{But, Idle, No, Yes};
 use crate::slurm::listed::Takes::{Nothing, Value};
@@ -51,7 +51,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     let client = client(global)?;
     let seen = runtime()?.block_on(async {
         match jobs.is_empty() {
-            true => found::all(&client, Ended::None).await,
+            true => found::all(&client, &Sought { users: users(&line), ..Sought::default() }).await,
             false => found::named(&client, &jobs, false).await,
         }
     })?;
@@ -61,6 +61,6 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     let (pieces, _) = by_letters("%.15i %9P %8u %.10Q %.7y %8a %8q", FIELDS);
     let heads = (!line.has("noheader")).then(|| printed(&pieces, None));
     let rows = seen.iter().filter(waits).map(|seen| printed(&pieces, Some(seen)));
-    heads.into_iter().chain(rows).for_each(|line| println!("{line}"));
+    print_all(&heads.into_iter().chain(rows).collect::<Vec<_>>());
     Ok(ExitCode::SUCCESS)
 }

@@ -1,22 +1,23 @@
 //! `squeue`: the jobs that wait and run.
 
+use std::cmp::Ordering;
 use std::process::ExitCode;
 
 use proto::Client;
 
-use super::squeue_fields::FIELDS;
+use super::squeue_fields::{FIELDS, OF_BODY};
 use super::{COMMON, print_each_time};
 use crate::Global;
 use crate::connect::{client, runtime, shown_user};
 use crate::slurm::columns::{Piece, by_letters, by_names, line};
 use crate::slurm::fault::Fault;
 use crate::slurm::filters::{Filter, is_on, nodes, passes, users};
-use crate::slurm::found::{self, Ended, MIN_JOB_AGE_MS, Named};
+use crate::slurm::found::{self, MIN_JOB_AGE_MS, Named, Sought};
 use crate::slurm::getopt::{Line, Program};
 use crate::slurm::listed::Here::{But, Idle, No, Yes};
 use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
-use crate::slurm::seen::Seen;
+use crate::slurm::seen::{Seen, Unit};
 use crate::slurm::states::{self, State};
 
 const SHORT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
@@ -26,11 +27,12 @@ const NO_STEPS: &str = "steps are not listed; ares show JOB has the attempts of 
 const AS_JSON: &str = "ares queue -o json";
 
 const OPTIONS: &[Opt] = &[
-    opt("accounts", 'A', Value, Yes),
+    opt("account", 'A', Value, Yes),
     opt("all", 'a', Nothing, Idle),
     opt("array", 'r', Nothing, Yes),
     opt("array-unique", '\0', Nothing, Yes),
     opt("clusters", 'M', Value, But("ares is the only one")),
+    opt("expand-patterns", '\0', Nothing, But("the names of files are always filled in")),
     opt("federation", '\0', Nothing, Idle),
     opt("format", 'o', Value, Yes),
     opt("Format", 'O', Value, Yes),
@@ -43,7 +45,7 @@ const OPTIONS: &[Opt] = &[
     opt("long", 'l', Nothing, Yes),
     opt("me", '\0', Nothing, Yes),
     opt("name", 'n', Value, Yes),
-    opt("noconvert", '\0', Nothing, Idle),
+    opt("noconvert", '\0', Nothing, Yes),
     opt("nodelist", 'w', Value, Yes),
     opt("noheader", 'h', Nothing, Yes),
     opt("notme", '\0', Nothing, Yes),
@@ -69,7 +71,7 @@ pub static PROGRAM: Program = Program {
     about: "The jobs that wait and run.",
     options: &[OPTIONS, COMMON],
     aliases: &[
-        ("account", "accounts"),
+        ("accounts", "account"),
         ("cluster", "clusters"),
         ("nodes", "nodelist"),
         ("node", "nodelist"),
@@ -78,7 +80,7 @@ pub static PROGRAM: Program = Program {
         ("sib", "sibling"),
     ],
     variables: &[
-        ("SQUEUE_ACCOUNT", "accounts"),
+        ("SQUEUE_ACCOUNT", "account"),
         ("SQUEUE_ARRAY", "array"),
         ("SQUEUE_LICENSES", "licenses"),
         ("SQUEUE_NAMES", "name"),
@@ -101,10 +103,19 @@ struct Wanted {
     filters: [Filter; 6],
     nodes: Vec<String>,
     pieces: Vec<Piece<Seen>>,
-    sort: String,
+    /// The letters of the fields to sort by, and whether the order of each is turned round.
+    sort: Vec<(char, bool)>,
+    names: Vec<String>,
+    unit: Unit,
     with_heads: bool,
     /// A line for each task of an array.
     is_apart: bool,
+}
+
+/// A line, and what it is sorted by.
+struct Row {
+    keys: Vec<(i64, String)>,
+    line: String,
 }
 
 pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
@@ -142,7 +153,7 @@ impl Wanted {
             users: users(line),
             is_of_others: line.has("notme"),
             filters: [
-                (line.list("accounts"), Seen::account),
+                (line.list("account"), Seen::account),
                 (line.list("name"), |seen| seen.spec.name.clone()),
                 (line.list("partition"), Seen::partition),
                 (line.list("qos"), Seen::qos),
@@ -151,7 +162,9 @@ impl Wanted {
             ],
             nodes: nodes(line)?,
             pieces: pieces(line)?,
-            sort: line.value("sort").unwrap_or(if line.has("start") { "S" } else { "P,t,-p" }).to_owned(),
+            sort: order(line.value("sort").unwrap_or(if line.has("start") { "S" } else { "P,t,-p" })),
+            names: line.list("name"),
+            unit: Unit::of(line)?,
             with_heads: !line.has("noheader"),
             is_apart: line.has("array") || line.has("array-unique"),
         })
@@ -161,24 +174,43 @@ impl Wanted {
     async fn list(&self, client: &Client) -> Result<Vec<String>, Fault> {
         let since_ms = jiff::Timestamp::now().as_millisecond() - MIN_JOB_AGE_MS;
         let with_ended = self.states.as_ref().is_none_or(|states| states.iter().any(|state| state.has_ended()));
-        let seen = match (self.jobs.is_empty(), with_ended) {
-            (true, false) => found::all(client, Ended::None).await,
-            (true, true) => found::all(client, Ended::Since(since_ms)).await,
-            (false, _) => found::named(client, &self.jobs, with_ended).await,
-        };
-        let mut seen = seen.map_err(load)?;
-        seen.retain(|seen| seen.ended_ms() == 0 || seen.ended_ms() >= since_ms);
-        if let ([one], true) = (self.jobs.as_slice(), seen.is_empty()) {
+        let is_recent = |ended_ms: i64| ended_ms == 0 || ended_ms >= since_ms;
+        let rows = |seen: Seen| if is_recent(seen.ended_ms()) { self.rows(seen) } else { Vec::new() };
+        if self.jobs.is_empty() {
+            let sought = self.sought(with_ended.then_some(since_ms));
+            let rows = found::each(client, &sought, rows).await.map_err(load)?;
+            return Ok(self.lines(rows.into_iter().flatten().collect()));
+        }
+        let seen = found::named(client, &self.jobs, with_ended).await.map_err(load)?;
+        if let ([one], false) = (self.jobs.as_slice(), seen.iter().any(|seen| is_recent(seen.ended_ms()))) {
             let job = found::job(client, one.id).await.map_err(load)?;
-            if job.is_none_or(|job| job.ended_unix_ms > 0 && job.ended_unix_ms < since_ms) {
+            if job.is_none_or(|job| !is_recent(job.ended_unix_ms)) {
                 return Err(load(Fault::new("Invalid job id specified")));
             }
         }
-        let mut seen: Vec<Seen> =
-            seen.into_iter().filter(|seen| self.has(seen)).flat_map(|seen| self.rows(seen)).collect();
-        sort(&mut seen, &self.sort);
+        Ok(self.lines(seen.into_iter().flat_map(rows).collect()))
+    }
+
+    fn sought(&self, ended_since_ms: Option<i64>) -> Sought {
+        let shown = self.pieces.iter().filter_map(|piece| match piece {
+            Piece::Column { field, .. } => Some(*field),
+            Piece::Text(_) => None,
+        });
+        let sorted = FIELDS.iter().filter(|field| self.sort.iter().any(|(letter, _)| field.letter == Some(*letter)));
+        let with_bodies = shown.chain(sorted).any(|field| OF_BODY.contains(&field.name));
+        let users = if self.is_of_others { Vec::new() } else { self.users.clone() };
+        Sought { ended_since_ms, users, names: self.names.clone(), with_bodies }
+    }
+
+    /// The rows in their order, below the heads.
+    fn lines(&self, mut rows: Vec<Row>) -> Vec<String> {
+        rows.sort_by(|a, b| {
+            let pairs = a.keys.iter().zip(&b.keys).zip(&self.sort);
+            let mut orders = pairs.map(|((a, b), (_, is_reversed))| if *is_reversed { b.cmp(a) } else { a.cmp(b) });
+            orders.find(|order| order.is_ne()).unwrap_or(Ordering::Equal)
+        });
         let heads = self.with_heads.then(|| line(&self.pieces, None));
-        Ok(heads.into_iter().chain(seen.iter().map(|seen| line(&self.pieces, Some(seen)))).collect())
+        heads.into_iter().chain(rows.into_iter().map(|row| row.line)).collect()
     }
 
     fn has(&self, seen: &Seen) -> bool {
@@ -188,13 +220,18 @@ impl Wanted {
             && self.filters.iter().all(|filter| passes(filter, seen))
     }
 
-    /// The tasks of a row one by one, if that is asked for.
-    fn rows(&self, seen: Seen) -> Vec<Seen> {
-        if !self.is_apart || seen.tasks.is_empty() {
-            return vec![seen];
+    /// Its line, if it is wanted; or one for each of its tasks, if that is asked for.
+    fn rows(&self, mut seen: Seen) -> Vec<Row> {
+        seen.unit = self.unit;
+        let row = |seen: &Seen| Row {
+            keys: self.sort.iter().map(|(letter, _)| key(seen, *letter)).collect(),
+            line: line(&self.pieces, Some(seen)),
+        };
+        match (self.has(&seen), self.is_apart && !seen.tasks.is_empty()) {
+            (false, _) => Vec::new(),
+            (true, false) => vec![row(&seen)],
+            (true, true) => seen.each_task().map(|task| row(&task)).collect(),
         }
-        let indexes = seen.tasks.iter().flat_map(|range| range.first..=range.last);
-        indexes.map(|index| seen.task(index)).collect()
     }
 }
 
@@ -222,18 +259,9 @@ fn pieces(line: &Line) -> Result<Vec<Piece<Seen>>, Fault> {
 }
 
 /// `P,t,-p`: sorts by the first field, then by the next. A `-` turns its order round.
-fn sort(seen: &mut [Seen], fields: &str) {
-    for field in fields.split(',').rev() {
-        let (letter, is_reversed) = match field.trim().strip_prefix('-') {
-            Some(letter) => (letter, true),
-            None => (field.trim().trim_start_matches('+'), false),
-        };
-        let letter = letter.chars().next().unwrap_or_default();
-        seen.sort_by(|a, b| {
-            let order = key(a, letter).cmp(&key(b, letter));
-            if is_reversed { order.reverse() } else { order }
-        });
-    }
+fn order(fields: &str) -> Vec<(char, bool)> {
+    let one = |field: &str| Some((field.trim_start_matches(['+', '-']).chars().next()?, field.starts_with('-')));
+    fields.split(',').map(str::trim).filter_map(one).collect()
 }
 
 /// By what a field is sorted: a number, then a text.
@@ -287,10 +315,7 @@ mod tests {
     fn printed(words: &[&str]) -> Vec<String> {
         let read = PROGRAM.read(words.iter().map(|word| (*word).to_owned())).unwrap_or_default();
         let wanted = Wanted::of(&read).expect("good options");
-        let heads = wanted.with_heads.then(|| line(&wanted.pieces, None));
-        let mut seen: Vec<Seen> = jobs().into_iter().filter(|seen| wanted.has(seen)).collect();
-        sort(&mut seen, &wanted.sort);
-        heads.into_iter().chain(seen.iter().map(|seen| line(&wanted.pieces, Some(seen)))).collect()
+        wanted.lines(jobs().into_iter().flat_map(|seen| wanted.rows(seen)).collect())
     }
 
     #[test]
@@ -317,6 +342,7 @@ mod tests {
             ),
             (&["-h", "-w", "n[02-03]", "-o", "%A"], "1002"),
             (&["-h", "-p", "other"], ""),
+            (&["-ho", "%i", "-S", "u,-t"], "1002;1003"),
         ] {
             assert_eq!(printed(words).join(";"), wanted, "{words:?}");
         }

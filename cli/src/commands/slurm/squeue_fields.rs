@@ -3,11 +3,13 @@
 use gpu_agent::agent::slurm::{CLUSTER, ranged};
 
 use crate::slurm::columns::{Field, field};
-use crate::slurm::seen::{NULL, Seen, or, size};
+use crate::slurm::seen::{NULL, Seen, or};
 use crate::slurm::states::State;
 use crate::slurm::times::{moment, short_span};
 
 const NONE: &str = "N/A";
+/// The columns that need the body of a job.
+pub const OF_BODY: [&str; 5] = ["Command", "Container", "STDERR", "STDOUT", "WorkDir"];
 
 /// What no job has here.
 fn none(_: &Seen) -> String {
@@ -87,7 +89,7 @@ pub const FIELDS: &[Field<Seen>] = &[
     field("Contiguous", 'O', "CONTIGUOUS", zero),
     field("Cores", 'I', "CORES_PER_SOCKET", |_| "*".to_owned()),
     field("CoreSpec", 'X', "CORE_SPEC", none),
-    field("cpus-per-task", ' ', "CPUS_PER_TASK", |seen| seen.shape.cores_per_rank.max(1).to_string()),
+    field("cpus-per-task", ' ', "CPUS_PER_TASK", |seen| seen.cpus_of_task().to_string()),
     field("cpus-per-tres", ' ', "CPUS_PER_TRES", none),
     field("Deadline", ' ', "DEADLINE", |seen| moment(seen.spec.deadline_unix_ms, NONE)),
     field("DelayBoot", ' ', "DELAY_BOOT", |_| "0:00".to_owned()),
@@ -114,7 +116,7 @@ pub const FIELDS: &[Field<Seen>] = &[
     field("mem-per-tres", ' ', "MEM_PER_TRES", none),
     field("MCSLabel", ' ', "MCSLABEL", none),
     field("MinCpus", 'c', "MIN_CPUS", |seen| (seen.cpus() / seen.node_count().max(1)).to_string()),
-    field("MinMemory", 'm', "MIN_MEMORY", |seen| size(seen.node_mem_mib())),
+    field("MinMemory", 'm', "MIN_MEMORY", |seen| seen.unit.size(seen.node_mem_mib())),
     field("MinTime", ' ', "TIME_MIN", |_| "0:00".to_owned()),
     field("MinTmpDisk", 'd', "MIN_TMP_DISK", zero),
     field("Name", 'j', "NAME", |seen| seen.spec.name.clone()),

@@ -6,11 +6,16 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use gpu_agent::discovery::amd::SELECTED;
+use proto::v1;
 use trace_simulator::slurm::machines;
 
 use super::COMMON;
 use crate::Global;
-use crate::connect::{client, runtime};
+use crate::connect::calls::cancel;
+use crate::connect::follow::Follower;
+use crate::connect::{client, runtime, user};
+use crate::signals::Signals;
+use crate::slurm::allocation::{HOLDS, Holder, granted, until};
 use crate::slurm::claims::Claims;
 use crate::slurm::fault::Fault;
 use crate::slurm::getopt::{Line, Program, Said};
@@ -18,6 +23,7 @@ use crate::slurm::layout::{Gpus, Place, Wanted};
 use crate::slurm::listed::Here::{But, Idle, No, Yes};
 use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
+use crate::slurm::states::State;
 use crate::slurm::step::beside;
 use crate::slurm::submit_options::{ALIASES, SHARED};
 use crate::slurm::tasks::{Sink, Step};
@@ -25,10 +31,14 @@ use crate::slurm::times::limit_ms;
 use crate::slurm::{found, request};
 
 const ONE_COMMAND: &str = "all tasks run one command, which finds its task in $SLURM_PROCID";
+const BESIDE: &str = "srun COMMAND & runs a step beside the script";
+const SHARED_DIR: &str = "a job's machines read the program from a directory that they share";
 const NO_SCRIPTS: &str = "the batch script can run it before and after srun";
 
 const OPTIONS: &[Opt] = &[
-    opt("bcast", '\0', Perhaps, No("a job's machines read the program from a directory that they share")),
+    opt("async", '\0', Nothing, No(BESIDE)),
+    opt("bcast", '\0', Perhaps, No(SHARED_DIR)),
+    opt("bcast-exclude", '\0', Value, No(SHARED_DIR)),
     opt("compress", '\0', Perhaps, Idle),
     opt("cpu-bind", '\0', Value, Idle),
     opt("disable-status", 'X', Nothing, Idle),
@@ -39,12 +49,14 @@ const OPTIONS: &[Opt] = &[
     opt("export", '\0', Value, Yes),
     opt("external-launcher", '\0', Perhaps, Idle),
     opt("het-group", '\0', Value, No("jobs have one kind of part")),
+    opt("ignore-signals", '\0', Value, No("trap '' SIGNAL before srun")),
     opt("immediate", 'I', Perhaps, No("Ctrl-C ends the wait")),
     opt("input", 'i', Value, But("the first task alone gets the input")),
     opt("interactive", '\0', Nothing, Idle),
     opt("jobid", '\0', Value, Yes),
     opt("kill-on-bad-exit", 'K', Perhaps, Yes),
     opt("label", 'l', Nothing, Yes),
+    opt("mem", '\0', Value, But("within a job a step has no memory of its own: all share the job's")),
     opt("mpi", '\0', Value, But("none alone: mpirun within the job starts tasks that need PMI")),
     opt("msg-timeout", '\0', Value, Idle),
     opt("multi-prog", '\0', Nothing, No(ONE_COMMAND)),
@@ -52,6 +64,7 @@ const OPTIONS: &[Opt] = &[
     opt("open-mode", '\0', Value, Yes),
     opt("output", 'o', Value, Yes),
     opt("overlap", '\0', Nothing, Yes),
+    opt("parsable", '\0', Nothing, No(BESIDE)),
     opt("preserve-env", 'E', Nothing, Idle),
     opt("prolog", '\0', Value, No(NO_SCRIPTS)),
     opt("propagate", '\0', Perhaps, Idle),
@@ -67,6 +80,7 @@ const OPTIONS: &[Opt] = &[
     opt("treewidth", '\0', Value, Idle),
     opt("unbuffered", 'u', Nothing, Idle),
     opt("wait", 'W', Value, Yes),
+    opt("wait-for-children", '\0', Nothing, No("a task ends with its first process: end that with wait")),
     opt("whole", '\0', Nothing, Idle),
     opt("x11", '\0', Perhaps, No("ssh -X leads to a machine's screen")),
 ];
@@ -92,23 +106,19 @@ pub static PROGRAM: Program = Program {
 };
 
 /// Options of a step, beside those that only a job has.
-const OF_STEP: [&str; 16] = [
+const OF_STEP: [&str; 12] = [
+    "chdir",
     "cpus-per-task",
     "error",
+    "export",
     "gpus-per-task",
     "input",
     "kill-on-bad-exit",
     "label",
     "nodes",
-    "ntasks",
-    "ntasks-per-node",
     "open-mode",
     "output",
-    "overlap",
     "wait",
-    "exact",
-    "unbuffered",
-    "cpu-bind",
 ];
 /// Of these a job without steps has no counterpart.
 const OF_TASKS: [&str; 4] = ["error", "input", "label", "output"];
@@ -130,7 +140,11 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     }
     request::check_distribution(&line)?;
     let named = line.value("jobid").map(str::to_owned).or_else(|| variable("SLURM_JOB_ID"));
-    let Some(named) = named else { return alone(&line, global) };
+    let named = match named.map_or_else(job_of_ares, |named| Ok(Some(named)))? {
+        Some(named) => named,
+        None if line.has("pty") || line.has("container-image") => return by_run(&line, global),
+        None => return runtime()?.block_on(alone(&line, global)),
+    };
     let job_id = named.parse().map_err(|_| Fault::new(format!("Invalid job id: {named}")))?;
     let is_inside = variable("ARES_JOB_ID").is_some_and(|own| own == named);
     if line.has("pty") {
@@ -145,7 +159,22 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     } else {
         places(job_id, is_inside, global)?
     };
-    Ok(ExitCode::from(step(&line, job_id, &places)?.run()?))
+    let step = step(&line, job_id, &places)?;
+    step.pass_signals_on()?;
+    Ok(ExitCode::from(step.run()?))
+}
+
+/// The job that srun is called in, if that was submitted without Slurm's variables. A job of its own would run beside the
+/// GPUs that this one holds.
+fn job_of_ares() -> Result<Option<String>, Fault> {
+    let Some(job_id) = variable("ARES_JOB_ID") else { return Ok(None) };
+    if ["ARES_NODES", "WORLD_SIZE"].into_iter().filter_map(variable).any(|count| count != "1") {
+        return Err(Fault::new(format!(
+            "job {job_id} runs its command several times, and each would start all tasks: leave srun out, or submit the \
+             script with sbatch"
+        )));
+    }
+    Ok(Some(job_id))
 }
 
 /// The machine of a job that has no other.
@@ -167,13 +196,17 @@ fn places(job_id: u64, is_inside: bool, global: &Global) -> Result<Vec<Place>, F
     let job = job.filter(|job| !job.parts.is_empty());
     let job =
         job.ok_or_else(|| Fault::new(format!("Unable to confirm allocation for job {job_id}: it does not run")))?;
-    let own = variable("ARES_NODE").filter(|_| is_inside);
-    let place = |part: &proto::v1::PlacedPart| {
-        let is_here = own.as_deref() == Some(part.node.as_str());
+    Ok(places_of(&job, variable("ARES_NODE").filter(|_| is_inside).as_deref()))
+}
+
+/// `own`: the machine of the job that srun runs on.
+fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<Place> {
+    let place = |part: &v1::PlacedPart| {
+        let is_here = own == Some(part.node.as_str());
         let gpus = if is_here { gpus() } else { Vec::new() };
         Place { name: part.node.clone(), rank: part.first_rank, cores: part.cores.max(1), gpus, is_here }
     };
-    Ok(job.parts.iter().map(place).collect())
+    job.parts.iter().map(place).collect()
 }
 
 fn step(line: &Line, job_id: u64, places: &[Place]) -> Result<Step, Fault> {
@@ -284,38 +317,102 @@ fn on_terminal(line: &Line, job_id: u64, is_inside: bool) -> Result<Fault, Fault
     Ok(command.exec().into())
 }
 
-/// Runs the tasks in a job of their own, by `ares run`.
-fn alone(line: &Line, global: &Global) -> Result<ExitCode, Fault> {
+/// The name of the job for this command.
+fn job_name(line: &Line) -> &str {
+    line.operands[0].rsplit('/').next().unwrap_or_default()
+}
+
+/// Runs the tasks as the one step of a job of their own, which ends with them and with srun.
+async fn alone(line: &Line, global: &Global) -> Result<ExitCode, Fault> {
     let client = client(global)?;
-    let program = line.operands[0].rsplit('/').next().unwrap_or_default();
-    let mut options = runtime()?.block_on(request::options(&client, line, program))?;
-    let is_one = |name: &str| line.value(name).is_none_or(|count| count == "1");
-    let mut command = Command::new(std::env::current_exe()?);
-    // It starts where its user stands.
-    command.arg("run").env("ARES_START", "here");
-    let is_plain = !typed(line).iter().any(|said| OF_TASKS.contains(&said.name));
-    let step = match line.has("pty") || is_plain && ["nodes", "ntasks", "ntasks-per-node"].into_iter().all(is_one) {
-        true => {
-            // The job's only process is the task.
-            options.retain(|option| option != "--rank-variables=off");
-            Vec::new()
+    let failed = |fault: Fault| fault.behind("Unable to allocate resources");
+    let holder = request::Program { command: line.operands.clone(), script: HOLDS.to_owned(), words: Vec::new() };
+    let spec = request::described(&client, line, job_name(line), holder).await.map_err(failed)?;
+    let mut signals = Signals::unless_nohup()?;
+    let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec.clone()), user: user() };
+    let reply = client.submit_job(request).await.map_err(|error| failed(request::refused(error)))?;
+    let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
+    if !reply.hopeless.is_empty() {
+        eprintln!("srun: job {job_id} waits for other machines: {}", reply.hopeless);
+    }
+    let mut running = std::pin::pin!(run_within(line, &spec, &follower, job_id));
+    let code = tokio::select! {
+        ended = &mut running => {
+            // After a failure, or a preemption, the job would wait for tasks that do not come.
+            if !matches!(ended, Ok((_, true))) {
+                cancel(&client, job_id, user()).await?;
+            }
+            return Ok(ExitCode::from(ended?.0));
         }
-        false if line.has("container-image") => {
-            let instead = "ares run --image IMAGE --all-ranks --ranks-per-node N starts them";
-            return Err(Fault::new(format!("--container-image can't be had for several tasks: {instead}")));
-        }
-        false => {
-            let of_step = typed(line).iter().filter(|said| OF_STEP.contains(&said.name));
-            let word = |said: &Said| match &said.value {
-                Some(value) => format!("--{}={value}", said.name),
-                None => format!("--{}", said.name),
-            };
-            std::iter::once("srun".to_owned()).chain(of_step.map(word)).collect()
+        code = signals.next() => code,
+    };
+    eprintln!("srun: Cancelling job {job_id}");
+    cancel(&client, job_id, user()).await?;
+    tokio::select! {
+        _ = running => {}
+        _ = signals.next() => {}
+    }
+    Ok(ExitCode::from(code))
+}
+
+/// Returns the tasks' exit code, and whether the job has ended.
+async fn run_within(line: &Line, spec: &v1::JobSpec, follower: &Follower, job_id: u64) -> Result<(u8, bool), Fault> {
+    let mut starts = std::pin::pin!(granted(follower, job_id));
+    let job = match tokio::time::timeout(Duration::from_secs(2), &mut starts).await {
+        Ok(job) => job?,
+        Err(_) if line.has("quiet") => starts.await?,
+        Err(_) => {
+            eprintln!("srun: job {job_id} queued and waiting for resources");
+            let job = starts.await?;
+            eprintln!("srun: job {job_id} has been allocated resources");
+            job
         }
     };
-    command.arg(if line.has("pty") { "--pty" } else { "--quiet" });
-    command.args(options).arg("--").args(step).args(&line.operands);
-    Err(command.exec().into())
+    let holder = Holder::keep(job_id)?;
+    let submitted = spec.body.iter().flat_map(|body| &body.env).filter(|(name, _)| name.starts_with("SLURM_"));
+    let mut submitted: BTreeMap<String, String> =
+        submitted.map(|(name, value)| (name.clone(), value.clone())).collect();
+    submitted.insert("SLURM_JOB_NAME".to_owned(), spec.name.clone());
+    let mut step = step(&of_step(line, &submitted), job_id, &places_of(&job, None))?;
+    step.env.extend(submitted);
+    let (tell, ended) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || tell.send(step.run()));
+    let code = ended.await.map_err(|_| Fault::new("the tasks were lost sight of"))??;
+    holder.end(code);
+    let job = until(follower, job_id, |now| now.token != job.token).await?;
+    if !matches!(State::of(&job), State::Completed | State::Failed) {
+        let how = if job.result.is_some() { State::of(&job).name() } else { "its machines were taken from it" };
+        eprintln!("srun: error: job {job_id} has ended: {how}");
+    }
+    Ok((code, job.result.is_some()))
+}
+
+/// The line without what the job has seen to, and with the numbers of tasks that it was submitted with.
+fn of_step(line: &Line, submitted: &BTreeMap<String, String>) -> Line {
+    let set = line.said.len() - typed(line).len();
+    let mut said = line.said[..set].to_vec();
+    said.extend(typed(line).iter().filter(|said| OF_STEP.contains(&said.name)).cloned());
+    for (name, variable) in [("ntasks", "SLURM_NTASKS"), ("ntasks-per-node", "SLURM_NTASKS_PER_NODE")] {
+        said.extend(submitted.get(variable).map(|count| Said { name, value: Some(count.clone()) }));
+    }
+    Line { said, operands: line.operands.clone() }
+}
+
+/// Runs one task that has this terminal or an image as the only process of a job, by `ares run`.
+fn by_run(line: &Line, global: &Global) -> Result<ExitCode, Fault> {
+    let is_one = |name: &str| line.value(name).is_none_or(|count| count == "1");
+    let is_plain = !typed(line).iter().any(|said| OF_TASKS.contains(&said.name));
+    if !(line.has("pty") || is_plain && ["nodes", "ntasks", "ntasks-per-node"].into_iter().all(is_one)) {
+        let instead = "ares run --image IMAGE --all-ranks --ranks-per-node N starts them";
+        return Err(Fault::new(format!("--container-image can't be had for several tasks: {instead}")));
+    }
+    let client = client(global)?;
+    let mut options = runtime()?.block_on(request::options(&client, line, job_name(line)))?;
+    options.retain(|option| option != "--rank-variables=off");
+    let mut command = Command::new(std::env::current_exe()?);
+    // It starts where its user stands.
+    command.args(["run", "--quiet"]).args(line.has("pty").then_some("--pty")).env("ARES_START", "here");
+    Err(command.args(options).arg("--").args(&line.operands).exec().into())
 }
 
 #[cfg(test)]

@@ -1,0 +1,75 @@
+//! `--exclusive`: a job has a machine to itself by all its cores. A job asks for the same of each machine, so one size of
+//! machines is chosen.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use proto::v1;
+
+/// Changes the options of Ares so that the job fills machines of the most common size among those that could run it.
+pub fn take_all(words: &mut Vec<String>, machines: &[&v1::Node]) {
+    let value = |option: &str| words.iter().rev().find_map(|word| word.strip_prefix(option));
+    let number = |option: &str| value(option).and_then(|value| value.parse::<u32>().ok());
+    let lists = |option: &str, name: &str| value(option).map(|list| list.split(',').any(|one| one == name));
+    // Where the cluster chooses the number of machines, any with a GPU may do.
+    let gpus = number("--gpus-per-node=").or_else(|| number("--gpus=").map(|all| all.min(1)));
+    let is_able = |node: &&v1::Node| {
+        let of_type = node.gpus.iter().filter(|gpu| lists("--gpu-type=", &gpu.r#type).unwrap_or(true));
+        of_type.count() >= gpus.unwrap_or(0) as usize
+            && node.cores >= number("--cores=").unwrap_or(0)
+            && lists("--nodelist=", &node.name).unwrap_or(true)
+            && !lists("--exclude=", &node.name).unwrap_or(false)
+            && value("--constraint=").is_none_or(|constraint| meets(node, constraint))
+    };
+    let able: Vec<&v1::Node> = machines.iter().copied().filter(is_able).collect();
+    let mut sizes: BTreeMap<(u32, usize), u32> = BTreeMap::new();
+    able.iter().for_each(|node| *sizes.entry((node.cores, node.gpus.len())).or_default() += 1);
+    let common = sizes.into_iter().max_by_key(|((cores, gpus), count)| (*count, Reverse(*gpus), *cores));
+    // Without such a machine the cluster says what the job lacks.
+    let Some(((cores, all_gpus), _)) = common else { return };
+    words.retain(|word| !word.starts_with("--cores="));
+    words.push(format!("--cores={}", cores.max(1)));
+    words.extend((gpus.is_none() && all_gpus > 0).then(|| format!("--gpus-per-node={all_gpus}")));
+    // On a larger one there would be room beside the job.
+    words.extend(able.iter().filter(|node| node.cores > cores).map(|node| format!("--exclude={}", node.name)));
+}
+
+/// Whether the machine's labels are as `ssd&rack!=r1|big` says.
+fn meets(node: &v1::Node, constraint: &str) -> bool {
+    let is = |key: &str, value: &str| node.labels.get(key.trim()).is_some_and(|its| its == value.trim());
+    let holds = |term: &str| match (term.split_once("!="), term.split_once('=')) {
+        (Some((key, value)), _) => !is(key, value),
+        (None, Some((key, value))) => is(key, value),
+        (None, None) => node.labels.contains_key(term.trim()),
+    };
+    constraint.split('|').any(|terms| terms.split('&').all(holds))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_fills_machines_that_could_run_it() {
+        let node = |name: &str, cores, gpus| v1::Node {
+            name: name.into(),
+            cores,
+            gpus: vec![v1::Gpu { r#type: "h100".into(), ..Default::default() }; gpus],
+            labels: [("rack".to_owned(), name.to_owned())].into(),
+            ..Default::default()
+        };
+        let nodes = [node("a", 16, 0), node("b", 16, 0), node("c", 96, 8)];
+        for (asked, wanted) in [
+            ("--nodes=1", "--nodes=1 --cores=16 --exclude=c"),
+            ("--gpus-per-node=4 --cores=8", "--gpus-per-node=4 --cores=96"),
+            ("--nodelist=c", "--nodelist=c --cores=96 --gpus-per-node=8"),
+            ("--constraint=rack!=a&rack!=b", "--constraint=rack!=a&rack!=b --cores=96 --gpus-per-node=8"),
+            ("--cores=32", "--cores=96 --gpus-per-node=8"),
+            ("--gpus=1 --gpu-type=a100", "--gpus=1 --gpu-type=a100"),
+        ] {
+            let mut words: Vec<String> = asked.split(' ').map(str::to_owned).collect();
+            take_all(&mut words, &nodes.each_ref());
+            assert_eq!(words.join(" "), wanted);
+        }
+    }
+}

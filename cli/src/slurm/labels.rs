@@ -1,0 +1,47 @@
+//! What Slurm knows of a job and Ares does not: it stands in the job's labels.
+
+use std::collections::HashMap;
+
+/// The number of tasks, where there are several.
+pub const TASKS: &str = "tasks";
+/// The most that the value of a label has.
+const BYTES: usize = 128;
+
+/// The label of a comment's part: `comment`, `comment-2`.
+fn part(nth: usize) -> String {
+    if nth == 1 { "comment".to_owned() } else { format!("comment-{nth}") }
+}
+
+/// The options of Ares for them. A long comment, as snakemake makes of a rule's wildcards, takes several labels.
+pub fn options(comment: Option<&str>, tasks: Option<u32>) -> Vec<String> {
+    let mut words = Vec::new();
+    let mut rest = comment.unwrap_or_default();
+    while !rest.is_empty() {
+        let (first, more) = rest.split_at(rest.floor_char_boundary(BYTES));
+        words.push(format!("--label={}={first}", part(words.len() + 1)));
+        rest = more;
+    }
+    words.extend(tasks.filter(|tasks| *tasks > 1).map(|tasks| format!("--label={TASKS}={tasks}")));
+    words
+}
+
+pub fn comment(labels: &HashMap<String, String>) -> String {
+    (1..=labels.len()).map_while(|nth| labels.get(&part(nth))).map(String::as_str).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_comment_comes_back_whole() {
+        let text = "a=b 训练 ".repeat(30);
+        let pair = |word: &String| {
+            let (name, value) = word.strip_prefix("--label=")?.split_once('=')?;
+            (value.len() <= BYTES).then(|| (name.to_owned(), value.to_owned()))
+        };
+        let labels: HashMap<String, String> = options(Some(&text), Some(4)).iter().filter_map(pair).collect();
+        assert_eq!((comment(&labels), labels[TASKS].as_str()), (text, "4"));
+        assert_eq!(options(None, Some(1)), [""; 0]);
+    }
+}

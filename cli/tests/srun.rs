@@ -1,0 +1,133 @@
+//! Tasks of `srun` on several machines: their output, their signals and their end.
+
+use rustix::process::Signal;
+
+use crate::cluster::{Running, run};
+use crate::slurm::{Site, read};
+use crate::start::in_dir;
+
+/// A task that tells its signals, and ends after SIGTERM. Its own `sleep` gets them, too.
+const TASK: &str = "trap 'echo usr1' USR1\ntrap 'sleep 0.3; echo saved; exit 0' TERM\necho ready\n\
+                    while :; do sleep 0.1; done 2>/dev/null";
+
+#[test]
+fn tasks_on_other_machines_get_signals_as_those_here_do() {
+    let site = Site::new();
+    site.script("task.sh", TASK);
+    signals(&site);
+    a_step_ends_alone(&site);
+    requeued_from_within(&site);
+}
+
+#[test]
+fn srun_and_salloc_make_jobs_of_their_own() {
+    let site = Site::new();
+    site.script("task.sh", TASK);
+    streams_stay_apart(&site);
+    the_job_ends_with_srun(&site);
+    allocation(&site);
+    within_other_jobs(&site);
+}
+
+fn signals(site: &Site) {
+    site.script("job.sh", "srun sh task.sh & step=$!\ntrap 'kill -s USR1 $step' USR2\nwait; wait");
+    let job = site.batch(&["-N2", "-o", "signals", "job.sh"]);
+    site.until_written("signals", "ready", 2);
+    site.out(&["scancel", "-s", "USR1", &job]);
+    site.until_written("signals", "usr1", 2);
+    // The script passes it on to srun, and that to its tasks.
+    site.out(&["scancel", "--batch", "-s", "USR2", &job]);
+    site.until_written("signals", "usr1", 4);
+    site.out(&["scancel", &job]);
+    site.cluster.until_state(&job, "CANCELLED");
+    let text = read(&site.here, "signals");
+    assert_eq!(["usr1", "saved", "error"].map(|word| text.matches(word).count()), [4, 2, 0], "{text}");
+    assert!(text.ends_with("[ares: the job was told to end; ares show says why]\n"), "{text}");
+}
+
+fn a_step_ends_alone(site: &Site) {
+    let job = site.batch(&["-N2", "-o", "step", "--wrap=for step in 0 1; do srun sh task.sh; echo code $?; done"]);
+    site.until_written("step", "ready", 2);
+    site.out(&["scancel", &format!("{job}.0")]);
+    site.until_written("step", "ready", 4);
+    site.out(&["scancel", "--signal", "SIGTERM", &job]);
+    site.cluster.ares(&["wait", &job]).ok();
+    let text = read(&site.here, "step");
+    assert!(text.contains("code 137\n") && text.ends_with("code 0\n"), "{text}");
+}
+
+/// As submitit and Lightning do it: the task ignores SIGTERM, sends its job back to the queue, and fails.
+fn requeued_from_within(site: &Site) {
+    let again = "echo run $SLURM_RESTART_COUNT\n[ -n \"$SLURM_RESTART_COUNT\" ] && exit 0\n\
+                 trap '' TERM\nscontrol requeue $SLURM_JOB_ID\nexit 255";
+    site.script("again.sh", again);
+    let job = site.batch(&["-w", "cores", "-o", "again", "--wrap=srun sh again.sh"]);
+    site.cluster.until("it has run again", |_| {
+        let state = site.recorded(&job, "State");
+        assert_ne!(state, "FAILED");
+        state == "COMPLETED"
+    });
+    let text = read(&site.here, "again");
+    assert!(text.starts_with("run\n") && text.ends_with("run 1\n"), "{text}");
+    assert_eq!(site.out(&["sacct", "-nXPD", "-j", &job, "-o", "State"]), "REQUEUED\nCOMPLETED");
+}
+
+fn streams_stay_apart(site: &Site) {
+    let script = "echo $SLURM_JOB_ID $SLURM_JOB_NAME; echo warning >&2; exit $((SLURM_PROCID * 3))";
+    let ran = site.run(&["srun", "-Q", "-N2", "sh", "-c", script]).code(3);
+    let job = ran.out.split(' ').next().expect("its id").to_owned();
+    assert_eq!(
+        (ran.out.clone(), ran.err.matches("warning\n").count()),
+        (format!("{job} sh\n").repeat(2), 2),
+        "{ran:?}"
+    );
+    ran.says(&["task 1: Exited with exit code 3"]);
+    assert_eq!(site.recorded(&job, "State,ExitCode,NNodes"), "FAILED|3:0|2");
+
+    let mut command =
+        site.command(&["srun", "-n2", "--gpus-per-task=1", "sh", "-c", "cat; echo $CUDA_VISIBLE_DEVICES"]);
+    site.script("input", "");
+    command.stdin(std::fs::File::open(site.here.join("input")).expect("it is there"));
+    let ran = run(command).ok().shows(&["#!/bin/sh\n"]);
+    let gpus: Vec<u32> = ran.out.lines().filter_map(|line| line.parse().ok()).collect();
+    assert!(gpus.len() == 2 && gpus[0] != gpus[1], "{ran:?}");
+}
+
+/// Also if its terminal is closed, or it is killed.
+fn the_job_ends_with_srun(site: &Site) {
+    for (signal, name, state) in [(Signal::HUP, "closed", "CANCELLED"), (Signal::KILL, "killed", "FAILED")] {
+        let srun = Running::start(site.command(&["srun", "-J", name, "-w", "cores", "-o", name, "sh", "task.sh"]));
+        site.until_written(name, "ready", 1);
+        srun.signal(signal);
+        site.cluster
+            .until("its job has ended", |_| site.out(&["sacct", "-nXP", "--name", name, "-o", "State"]) == state);
+        srun.ended();
+    }
+    assert_eq!(read(&site.here, "closed"), "ready\nsaved\n");
+}
+
+fn allocation(site: &Site) {
+    let script = "scontrol show hostnames | sort; srun -N1 -n1 -w cores printenv SLURMD_NODENAME; exit 4";
+    let ran =
+        site.run(&["salloc", "-N2", "sh", "-c", script]).code(4).says(&["Granted job allocation", "Relinquishing"]);
+    assert_eq!(ran.out, "cores\ngpus\ncores\n");
+    let mut command = site.command(&["salloc", "-w", "cores"]);
+    site.script("shell", "echo $SLURM_JOB_NAME");
+    std::fs::set_permissions(site.here.join("shell"), std::os::unix::fs::PermissionsExt::from_mode(0o755))
+        .expect("set");
+    command.env("SHELL", site.here.join("shell"));
+    assert_eq!(run(command).ok().out, "interactive\n", "by this name Lightning knows that it is on its own");
+}
+
+fn within_other_jobs(site: &Site) {
+    let inner = "sbatch --wait -w cores -o inner --wrap 'echo [$SLURM_NTASKS] $SLURM_JOB_NAME'";
+    site.batch(&["--wait", "-J", "outer", "-n3", "-w", "gpus", "--wrap", inner]);
+    assert_eq!(read(&site.here, "inner"), "[] wrap\n", "nothing of the outer job comes along");
+
+    let srun = site.here.join("bin/srun").display().to_string();
+    let same = "[ \"$(\"$0\" printenv ARES_JOB_ID)\" = $ARES_JOB_ID ]";
+    in_dir(&site.cluster, &site.here, &["run", "--gpus", "1", "--", "sh", "-c", same, &srun], &[]).ok();
+    let twice = in_dir(&site.cluster, &site.here, &["run", "-N2", "--", &srun, "true"], &[]);
+    let ran = twice.code(1);
+    assert!(format!("{}{}", ran.out, ran.err).contains("submit the script with sbatch"), "{ran:?}");
+}
