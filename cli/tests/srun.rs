@@ -84,8 +84,10 @@ fn streams_stay_apart(site: &Site) {
     ran.says(&["task 1: Exited with exit code 3"]);
     assert_eq!(site.recorded(&job, "State,ExitCode,NNodes"), "FAILED|3:0|2");
 
-    let mut command =
-        site.command(&["srun", "-n2", "--gpus-per-task=1", "sh", "-c", "cat; echo $CUDA_VISIBLE_DEVICES"]);
+    // A task that has ended gives its GPU back, so each waits for the other.
+    let both =
+        "cat; echo $CUDA_VISIBLE_DEVICES; touch has$SLURM_PROCID; until [ -e has0 -a -e has1 ]; do sleep 0.1; done";
+    let mut command = site.command(&["srun", "-n2", "--gpus-per-task=1", "sh", "-c", both]);
     site.script("input", "");
     command.stdin(std::fs::File::open(site.here.join("input")).expect("it is there"));
     let ran = run(command).ok().shows(&["#!/bin/sh\n"]);

@@ -209,7 +209,7 @@ mod tests {
     fn mistakes_are_told_with_their_place() {
         for (name, text, wanted) in [
             ("a.sh", "#!/bin/sh\n#ARES --mem lots\n", "HERE/a.sh, line 2, column 7: --mem \"lots\" is no memory size"),
-            ("a.sh", "#!/bin/sh\n#SBATCH -d singleton\n", "line 2, column 9: --after \"singleton\" names no job"),
+            ("a.sh", "#!/bin/sh\n#SBATCH -d singleton\n", "line 2, column 9: --after \"singleton\" can't be had"),
             ("a.sh", "#!/bin/sh\n#ARES --nodes 0\n", "line 2, column 7: invalid value '0' for '--nodes <N>'"),
             ("a.sh", "#!/bin/sh\n#ARES --gpus 2 --nodes 2\n", "line 2, column "),
             ("a.sh", "true\n", "HERE/a.sh has no first line that names its interpreter, such as #!/bin/bash"),
