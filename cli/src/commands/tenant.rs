@@ -13,7 +13,7 @@ use crate::connect::{client, runtime, strangers};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
 use crate::output::{self, Format, Row};
 use crate::refusal::by_options;
-use crate::values::{duration_ms, percent, share_ppm, size_mib};
+use crate::values::{self, duration_ms, share_ppm, size_mib};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -360,7 +360,9 @@ fn show(name: &str, global: &Global) -> Outcome {
 fn promised(tenant: &v1::Tenant) -> String {
     match tenant.start_within_ms {
         0 => "nothing".to_owned(),
-        ms => format!("{} of its jobs start within {}", percent(tenant.start_share_ppm), proto::json::spelled(ms)),
+        ms => {
+            format!("{} of its jobs start within {}", values::percent(tenant.start_share_ppm), proto::json::spelled(ms))
+        }
     }
 }
 
