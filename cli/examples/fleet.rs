@@ -1,10 +1,10 @@
 //! Thousands of machines for a cluster of tests, without their agents: this program registers them, sends their heartbeats,
 //! and says that their jobs have started. Nothing runs, and no job ends. It also submits the jobs.
 //!
-//! `fleet MACHINES WAITING`, with `ARES_SERVER` and `ARES_JOIN_TOKEN` of an open cluster. It prints `ready`, and goes on
-//! until it is killed. Machines have 8 GPUs and stand in racks of 32. Each eighth rack has A100s, of which most stay free.
-//! The others have H100s: a job takes each of these machines, and so many more jobs wait for them. `gpu-00005` and each
-//! 250th behind it has a sick GPU, and the last machine is silent.
+//! `fleet MACHINES USED WAITING`, with `ARES_SERVER` and `ARES_JOIN_TOKEN` of an open cluster. It prints `ready`, and goes on
+//! until it is killed. Machines have 8 GPUs and stand in racks of 32. A job runs for each of the first USED ones. These have
+//! H100s, which their jobs fill and for which WAITING more wait; but each eighth rack has A100s and small jobs. All other
+//! machines have A100s, too. `gpu-00005` and each 250th behind it has a sick GPU, and the last machine is silent.
 
 use std::error::Error;
 use std::time::Duration;
@@ -29,15 +29,15 @@ type Known = (u32, u64);
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
     let counts: Vec<u32> = std::env::args().skip(1).map(|count| count.parse()).collect::<Result<_, _>>()?;
-    let [machines @ (16..), waiting] = counts[..] else {
-        return Err("fleet MACHINES WAITING; at least 16 machines".into());
+    let [machines @ (16..), used, waiting] = counts[..] else {
+        return Err("fleet MACHINES USED WAITING; at least 16 machines".into());
     };
     let servers = std::env::var("ARES_SERVER")?.split(',').map(str::to_owned).collect();
     let client = Client::new(servers, Identity::new("", &std::env::var("ARES_JOIN_TOKEN")?)?);
     let client = &client.with_patience(Patience { call: Duration::from_secs(300), attempt: Duration::from_secs(100) });
 
     let register = async |nth| {
-        let reply = client.register(v1::RegisterRequest { machine: Some(machine(nth)), ..Default::default() }).await?;
+        let reply = client.register(v1::RegisterRequest { machine: Some(machine(nth, used)), ..Default::default() }).await?;
         Ok::<_, proto::Error>((reply.node_id, reply.epoch))
     };
     let known: Vec<Known> = stream::iter(0..machines).map(register).buffered(CALLS).try_collect().await?;
@@ -45,7 +45,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         tokio::spawn(beat(client.clone(), share.to_vec()));
     }
     let submit = async |(nth, of, gpus)| client.submit_job(job(nth, of, gpus)).await.map(drop);
-    let running = (0..machines - 1).filter(|nth| !is_sick(*nth)).map(|nth| match gpu_type(nth) {
+    let running = (0..used.min(machines - 1)).filter(|nth| !is_sick(*nth)).map(|nth| match gpu_type(nth, used) {
         H100 => (nth, H100, GPUS),
         other => (nth, other, 1 << (nth % 3)),
     });
@@ -63,21 +63,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
     std::future::pending().await
 }
 
-fn gpu_type(machine: u32) -> &'static str {
-    if machine / RACK % 8 == 1 { "a100" } else { H100 }
+fn gpu_type(machine: u32, used: u32) -> &'static str {
+    if machine >= used || machine / RACK % 8 == 1 { "a100" } else { H100 }
 }
 
 fn is_sick(machine: u32) -> bool {
     machine % 250 == 5
 }
 
-fn machine(nth: u32) -> v1::MachineFacts {
+fn machine(nth: u32, used: u32) -> v1::MachineFacts {
     let id = bytes_of(nth);
     let gpu = |slot: u32| {
         let is_sick = is_sick(nth) && slot == 3;
         v1::GpuFacts {
             uuid: format!("GPU-{nth:08x}-{slot:04x}-4000-8000-000000000000"),
-            r#type: gpu_type(nth).to_owned(),
+            r#type: gpu_type(nth, used).to_owned(),
             mem_mib: 81_920,
             numa: 0,
             health: if is_sick { "QUARANTINED" } else { "OK" }.to_owned(),

@@ -56,8 +56,8 @@ export class Cluster {
     this.start(ARES, "agent", "--dir", join(this.dir, name), ...flags);
   }
 
-  /** @param {number} machines @param {number} waiting */
-  fleet = (machines, waiting) => this.firstLine(join(dirname(ARES), "examples/fleet"), `${machines}`, `${waiting}`);
+  /** @param {number[]} counts machines, used ones, and waiting jobs */
+  fleet = (...counts) => this.firstLine(join(dirname(ARES), "examples/fleet"), ...counts.map(String));
 
   open = () => this.firstLine(ARES, "open", "--no-browser");
 

@@ -88,7 +88,7 @@ test("a small cluster", async (t) => {
   t.after(() => cluster.end());
   const at = await cluster.found();
   cluster.agent("dgx", "sim:dgx1-v100");
-  await cluster.fleet(48, 9);
+  await cluster.fleet(48, 48, 9);
   const submit = (/** @type {string[]} */ ...args) => cluster.ares("submit", "--gpu-type", "v100", "--time-limit", "10m", ...args);
   const failed = await submit("--gpus", "1", "--retries", "1", "--name", "prepare", "--", "sh", "-c", "echo no such file; exit 3");
   // It ends with the test's directory, whatever becomes of its agent.
@@ -170,7 +170,7 @@ test("ten thousand machines", async (t) => {
   const cluster = new Cluster();
   t.after(() => cluster.end());
   const at = await cluster.found();
-  await cluster.fleet(10_000, 300);
+  await cluster.fleet(10_000, 200, 300);
   const page = await visitor(t);
 
   await t.test("without a click and without a script: free GPUs, a sick machine, a reason and a start", async () => {
