@@ -72,7 +72,7 @@ def beside_readers(cluster, options):
 
 
 def of_many_machines(cluster, options):
-    scene = subprocess.Popen([example("scene"), str(options.machines or 10_000), str(options.jobs or 100_000)], env=cluster.env,
+    scene = subprocess.Popen([example("scene"), *[str(options.machines or 10_000)] * 2, str(options.jobs or 100_000)], env=cluster.env,
                              stdout=subprocess.PIPE)
     cluster.agents.append(scene)
     if scene.stdout.readline() != b"ready\n":

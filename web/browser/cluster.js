@@ -56,8 +56,8 @@ export class Cluster {
     this.start(ARES, "agent", "--dir", join(this.dir, name), ...flags);
   }
 
-  /** @param {number} machines @param {number} waiting */
-  scene = (machines, waiting) => this.firstLine(join(dirname(ARES), "examples/scene"), `${machines}`, `${waiting}`);
+  /** @param {number[]} counts machines, used ones, and waiting jobs */
+  scene = (...counts) => this.firstLine(join(dirname(ARES), "examples/scene"), ...counts.map(String));
 
   open = () => this.firstLine(ARES, "open", "--no-browser");
 
