@@ -37,7 +37,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let client = &client.with_patience(Patience { call: Duration::from_secs(300), attempt: Duration::from_secs(100) });
 
     let register = async |nth| {
-        let reply = client.register(v1::RegisterRequest { machine: Some(machine(nth, used)), ..Default::default() }).await?;
+        let reply =
+            client.register(v1::RegisterRequest { machine: Some(machine(nth, used)), ..Default::default() }).await?;
         Ok::<_, proto::Error>((reply.node_id, reply.epoch))
     };
     let known: Vec<Known> = stream::iter(0..machines).map(register).buffered(CALLS).try_collect().await?;

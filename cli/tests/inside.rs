@@ -16,7 +16,7 @@ use rustix::termios::{LocalModes, Termios, Winsize, tcgetattr, tcsetwinsize};
 use crate::cluster::{Cluster, Running, SOON, run};
 
 /// The binary at a terminal of its own.
-struct Desk {
+struct Terminal {
     ares: Child,
     /// This end of the terminal, which closes with it.
     keys: Arc<File>,
@@ -30,7 +30,7 @@ fn size(rows: u16, columns: u16) -> Winsize {
     Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 }
 }
 
-impl Desk {
+impl Terminal {
     fn start(mut command: Command) -> Self {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let ours = openpt(flags).expect("a terminal");
@@ -74,7 +74,7 @@ impl Desk {
     }
 
     fn shows(&self, text: &str) {
-        self.until(text, |desk| desk.text().contains(text));
+        self.until(text, |terminal| terminal.text().contains(text));
     }
 
     /// The job has the terminal.
@@ -91,7 +91,7 @@ impl Desk {
         self.until("the job has the terminal", Self::is_taken);
         let begin = self.text().len();
         self.types("echo $((40 + 2))\n");
-        self.until("42", |desk| desk.text()[begin..].contains("42\r\n"));
+        self.until("42", |terminal| terminal.text()[begin..].contains("42\r\n"));
     }
 
     /// The exit code; the terminal is as it was.
@@ -118,7 +118,7 @@ impl Desk {
     }
 }
 
-impl Drop for Desk {
+impl Drop for Terminal {
     fn drop(&mut self) {
         let _ = self.ares.kill();
         let _ = self.ares.wait();
@@ -128,53 +128,53 @@ impl Drop for Desk {
 #[test]
 fn a_job_gets_the_terminal_and_gives_it_back() {
     let cluster = Cluster::with_machines();
-    let shell = || Desk::start(cluster.command(&["run", "--pty", "--", "sh"]));
-    let mut desk = shell();
-    desk.answers();
-    desk.types("stty size; test -t 0 && test -t 2 && echo $TERM-$((50 + 5))\n");
-    desk.shows("40 100\r\n");
-    desk.shows("-55\r\n");
-    tcsetwinsize(&*desk.keys, size(50, 120)).expect("a size");
-    desk.until("the new size", |desk| {
-        desk.types("stty size\n");
+    let shell = || Terminal::start(cluster.command(&["run", "--pty", "--", "sh"]));
+    let mut terminal = shell();
+    terminal.answers();
+    terminal.types("stty size; test -t 0 && test -t 2 && echo $TERM-$((50 + 5))\n");
+    terminal.shows("40 100\r\n");
+    terminal.shows("-55\r\n");
+    tcsetwinsize(&*terminal.keys, size(50, 120)).expect("a size");
+    terminal.until("the new size", |terminal| {
+        terminal.types("stty size\n");
         std::thread::sleep(Duration::from_millis(200));
-        desk.text().contains("50 120\r\n")
+        terminal.text().contains("50 120\r\n")
     });
-    desk.types("sleep 600\n");
+    terminal.types("sleep 600\n");
     std::thread::sleep(Duration::from_millis(300));
-    desk.types("\u{3}");
-    desk.answers();
-    desk.types("exit 3\n");
-    assert_eq!(desk.code(), Some(3), "{}", desk.text());
+    terminal.types("\u{3}");
+    terminal.answers();
+    terminal.types("exit 3\n");
+    assert_eq!(terminal.code(), Some(3), "{}", terminal.text());
 
-    let mut desk = shell();
-    desk.answers();
-    desk.types("\u{1d}\u{1d}\u{1d}");
-    let job = desk.job();
-    desk.shows(&format!("ares attach {job} comes back to it"));
-    assert_eq!(desk.code(), Some(0));
-    let attach = || Desk::start(cluster.command(&["attach", &job]));
-    let mut desk = attach();
-    desk.answers();
+    let mut terminal = shell();
+    terminal.answers();
+    terminal.types("\u{1d}\u{1d}\u{1d}");
+    let job = terminal.job();
+    terminal.shows(&format!("ares attach {job} comes back to it"));
+    assert_eq!(terminal.code(), Some(0));
+    let attach = || Terminal::start(cluster.command(&["attach", &job]));
+    let mut terminal = attach();
+    terminal.answers();
     let mut other = attach();
     other.answers();
-    assert_eq!(desk.code(), Some(5), "the newest caller has it");
+    assert_eq!(terminal.code(), Some(5), "the newest caller has it");
     other.types("exit\n");
     assert_eq!(other.code(), Some(0), "{}", other.text());
     cluster.until_state(&job, "SUCCEEDED");
     cluster.ares(&["resubmit", &job]).refused(5, &["had a terminal: ares run --pty starts it again"]);
 
-    let mut desk = shell();
-    desk.answers();
-    kill_process(Pid::from_child(&desk.ares), Signal::TERM).expect("it runs");
-    assert_eq!(desk.code(), Some(143));
-    cluster.until_state(&desk.job(), "CANCELLED");
+    let mut terminal = shell();
+    terminal.answers();
+    kill_process(Pid::from_child(&terminal.ares), Signal::TERM).expect("it runs");
+    assert_eq!(terminal.code(), Some(143));
+    cluster.until_state(&terminal.job(), "CANCELLED");
 
-    let mut desk = shell();
-    desk.answers();
-    let job = desk.job();
-    desk.shows("It ends if this terminal closes");
-    desk.keys = Arc::new(File::open("/dev/null").expect("it is there"));
+    let mut terminal = shell();
+    terminal.answers();
+    let job = terminal.job();
+    terminal.shows("It ends if this terminal closes");
+    terminal.keys = Arc::new(File::open("/dev/null").expect("it is there"));
     cluster.until_state(&job, "CANCELLED");
 
     cluster.ares(&["run", "--pty", "--", "sh"]).refused(2, &["there is no terminal to give"]);
@@ -212,22 +212,22 @@ fn commands_run_beside_a_job() {
     runs.signal(Signal::INT);
     runs.ended().code(9);
 
-    let mut desk = Desk::start(cluster.command(&["exec", &job, "--pty", "--", "sh"]));
-    desk.answers();
-    desk.types("\u{1d}\u{1d}\u{1d}");
-    desk.shows(&format!("ares attach {job} --step 1 comes back to it"));
-    assert_eq!(desk.code(), Some(0));
-    let mut desk = Desk::start(cluster.command(&["attach", &job, "--step", "1"]));
-    desk.answers();
-    desk.types("exit 4\n");
-    assert_eq!(desk.code(), Some(4));
+    let mut terminal = Terminal::start(cluster.command(&["exec", &job, "--pty", "--", "sh"]));
+    terminal.answers();
+    terminal.types("\u{1d}\u{1d}\u{1d}");
+    terminal.shows(&format!("ares attach {job} --step 1 comes back to it"));
+    assert_eq!(terminal.code(), Some(0));
+    let mut terminal = Terminal::start(cluster.command(&["attach", &job, "--step", "1"]));
+    terminal.answers();
+    terminal.types("exit 4\n");
+    assert_eq!(terminal.code(), Some(4));
 
-    let mut desk = Desk::start(cluster.command(&["exec", &job, "--pty", "--", "sh"]));
-    desk.answers();
+    let mut terminal = Terminal::start(cluster.command(&["exec", &job, "--pty", "--", "sh"]));
+    terminal.answers();
     cluster.ares(&["cancel", &job]).ok();
     cluster.until_state(&job, "CANCELLED");
-    desk.shows(&format!("Job {job} has ended, and this command with it: cancelled by "));
-    assert_eq!(desk.code(), Some(129));
+    terminal.shows(&format!("Job {job} has ended, and this command with it: cancelled by "));
+    assert_eq!(terminal.code(), Some(129));
     exec(&[], "true").refused(5, &["has ended"]);
 }
 
@@ -247,14 +247,14 @@ fn the_output_of_all_processes_has_their_numbers_where_it_is_asked_for() {
     assert_eq!(sorted(&all.out), wanted);
     let job = all.err.split(' ').nth(1).expect("Job ID submitted");
     assert_eq!(sorted(&cluster.ares(&["logs", "--all-ranks", job]).ok().out), wanted);
-    let mut desk = Desk::start(cluster.command(&[&["run"], &options[..]].concat()));
-    assert_eq!(desk.code(), Some(0));
-    wanted.iter().for_each(|line| desk.shows(line));
-    desk.shows("If this terminal closes, it goes on until ares cancel ");
+    let mut terminal = Terminal::start(cluster.command(&[&["run"], &options[..]].concat()));
+    assert_eq!(terminal.code(), Some(0));
+    wanted.iter().for_each(|line| terminal.shows(line));
+    terminal.shows("If this terminal closes, it goes on until ares cancel ");
 
-    let mut desk = Desk::start(cluster.command(&["logs", "--tail", "5", job]));
-    assert_eq!(desk.code(), Some(0));
-    desk.shows("--tail counts bytes; --lines 5 counts lines.");
+    let mut terminal = Terminal::start(cluster.command(&["logs", "--tail", "5", job]));
+    assert_eq!(terminal.code(), Some(0));
+    terminal.shows("--tail counts bytes; --lines 5 counts lines.");
     progress_is_shown(&cluster);
 }
 
@@ -264,11 +264,11 @@ fn progress_is_shown(cluster: &Cluster) {
     let at_a_terminal = |args: &[&str]| {
         let mut command = cluster.command(args);
         command.env("TERM", "xterm");
-        Desk::start(command)
+        Terminal::start(command)
     };
     let (mut waits, mut watches) = (at_a_terminal(&["wait", &array]), at_a_terminal(&["queue", "-w"]));
-    for desk in [&waits, &watches] {
-        desk.shows("[############............] 2 of 4 tasks have ended");
+    for terminal in [&waits, &watches] {
+        terminal.shows("[############............] 2 of 4 tasks have ended");
     }
     cluster.ares(&["release", &array]).ok();
     watches.shows("No job waits or runs");

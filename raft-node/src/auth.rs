@@ -16,7 +16,7 @@ use tonic::codegen::http::{HeaderMap, Request, Response};
 use tower::{Layer, Service};
 use trust::{Met, Role, Via};
 
-use crate::machines::{self, Machine};
+use crate::machines::{self, CallingMachine};
 use crate::people::{self, Shown};
 use crate::raft::machine::{Applied, Shared};
 use crate::raft::pool::REPLICA;
@@ -105,7 +105,7 @@ impl AuthLayer {
             let join_token = (!shown.is_empty()).then(|| self.join_token.is(shown));
             let shown = Shown { join_token, ..Shown::by(met, headers) };
             let (machine, person) = replica.look_now(|state, now_ms| {
-                let machine = Machine::of(met, &shown, state)?;
+                let machine = CallingMachine::of(met, &shown, state)?;
                 people::judge(rpc, &shown, state, now_ms).map(|person| (machine, person))
             })?;
             if let Some(person) = person {

@@ -11,13 +11,13 @@ use crate::people::Shown;
 
 /// The machine behind an agent's call: the services find it in the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Machine {
+pub(crate) struct CallingMachine {
     pub(crate) key: MachineKey,
     /// The machine has shown the cluster's join token.
     pub(crate) has_join_token: bool,
 }
 
-impl Machine {
+impl CallingMachine {
     /// An open cluster asks all agents for the join token.
     const OF_OPEN_CLUSTER: Self = Self { key: MachineKey::NONE, has_join_token: true };
 

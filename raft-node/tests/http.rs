@@ -1,4 +1,4 @@
-//! The HTTP door, as programs use it that speak no gRPC. The requests are written by hand, as curl sends them.
+//! The HTTP API, as programs use it that speak no gRPC. The requests are written by hand, as curl sends them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The OpenAPI document: what may be asked of the door, and what it answers.
+//! The OpenAPI document: what may be asked of the HTTP API, and what it answers.
 
 use std::sync::LazyLock;
 

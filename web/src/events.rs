@@ -19,7 +19,7 @@ use tonic::codegen::http::{Response, StatusCode};
 
 use crate::asked::Asked;
 use crate::calls::Calls;
-use crate::door::House;
+use crate::layer::Common;
 use crate::problem::Problem;
 use crate::{answer, ids};
 
@@ -32,8 +32,8 @@ pub(crate) const QUIET: Duration = Duration::from_secs(10);
 pub(crate) const AGAIN_MS: u64 = 1_000;
 
 /// A place among the requests that wait for news, as long as the result lives.
-pub(crate) fn place(house: &House) -> Result<OwnedSemaphorePermit, Problem> {
-    house.waiting.clone().try_acquire_owned().map_err(|_| {
+pub(crate) fn place(common: &Common) -> Result<OwnedSemaphorePermit, Problem> {
+    common.waiting.clone().try_acquire_owned().map_err(|_| {
         let what = "as many requests wait for news here as this replica takes: ask another one";
         proto::error::retry_later(reason::BUSY, what, Duration::from_millis(AGAIN_MS)).into()
     })
@@ -47,10 +47,10 @@ struct Watch {
     jobs: Option<String>,
 }
 
-pub(crate) async fn watch(asked: &Asked, house: &House) -> Result<Response<Body>, Problem> {
+pub(crate) async fn watch(asked: &Asked, common: &Common) -> Result<Response<Body>, Problem> {
     let Watch { prefix, from, jobs } = asked.parameters()?;
     let jobs = jobs.as_deref().map(ids::parse).transpose()?;
-    let place = place(house)?;
+    let place = place(common)?;
     let seen = match asked.headers.get(LAST).filter(|last| !last.is_empty()) {
         Some(last) => last
             .to_str()

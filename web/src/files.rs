@@ -16,8 +16,8 @@ use tonic::codegen::http::{HeaderValue, Response, StatusCode};
 
 use crate::answer;
 use crate::asked::Asked;
-use crate::door::House;
 use crate::events::place;
+use crate::layer::Common;
 use crate::problem::Problem;
 use crate::source::{self, ATTEMPT, Source};
 
@@ -37,7 +37,7 @@ struct Wanted {
 
 async fn open(
     asked: &Asked,
-    house: &House,
+    common: &Common,
     wanted: &Wanted,
     list: bool,
 ) -> Result<(Source, Streaming<v1::FilePiece>), Problem> {
@@ -48,16 +48,16 @@ async fn open(
     let source = Source::of(&job, wanted.attempt, wanted.rank)?;
     let (path, permit) = (wanted.path.clone().into(), source.permit.clone());
     let request = v1::FetchFilesRequest { token: source.token, path, list, permit };
-    let mut agent = AgentFilesClient::new(source.agent(&*house.host)?);
+    let mut agent = AgentFilesClient::new(source.agent(&*common.host)?);
     let pieces = source.answer(agent.fetch_files(request)).await?.into_inner();
     Ok((source, pieces))
 }
 
-pub(crate) async fn list(asked: &Asked, house: &House) -> Result<Response<Body>, Problem> {
-    let (wanted, _place): (Wanted, _) = (asked.parameters()?, place(house)?);
+pub(crate) async fn list(asked: &Asked, common: &Common) -> Result<Response<Body>, Problem> {
+    let (wanted, _place): (Wanted, _) = (asked.parameters()?, place(common)?);
     let wrong = |_| Problem::of_field("page", format!("{:?}; it takes the next_page of an answer", wanted.page));
     let before: usize = if wanted.page.is_empty() { 0 } else { wanted.page.parse().map_err(wrong)? };
-    let (source, mut pieces) = open(asked, house, &wanted, true).await?;
+    let (source, mut pieces) = open(asked, common, &wanted, true).await?;
     let (mut files, mut seen, mut next_page) = (Vec::new(), 0, None);
     while let Some(piece) = source.answer(pieces.message()).await? {
         let Some(file) = piece.file else { continue };
@@ -80,9 +80,9 @@ pub(crate) async fn list(asked: &Asked, house: &House) -> Result<Response<Body>,
     Ok(answer::json(StatusCode::OK, &document))
 }
 
-pub(crate) async fn fetch(asked: &Asked, house: &House) -> Result<Response<Body>, Problem> {
-    let (wanted, place): (Wanted, _) = (asked.parameters()?, place(house)?);
-    let (source, mut pieces) = open(asked, house, &wanted, false).await?;
+pub(crate) async fn fetch(asked: &Asked, common: &Common) -> Result<Response<Body>, Problem> {
+    let (wanted, place): (Wanted, _) = (asked.parameters()?, place(common)?);
+    let (source, mut pieces) = open(asked, common, &wanted, false).await?;
     // Of a directory the agent sends the files below it.
     let is_named = |file: &v1::LeftFile| {
         let (named, sent) = (Path::new(&wanted.path), Path::new(OsStr::from_bytes(&file.path)));

@@ -9,7 +9,7 @@ use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, StatusCode};
 use trust::Met;
 
-use crate::door::Host;
+use crate::layer::Host;
 use crate::problem::Problem;
 
 /// Refuses a request that another site's page may have sent. An attacker's own name may lead to a replica, but no name is

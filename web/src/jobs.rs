@@ -12,8 +12,8 @@ use tonic::codegen::http::{HeaderValue, Response, StatusCode};
 
 use crate::asked::Asked;
 use crate::calls::Calls;
-use crate::door::House;
 use crate::events::place;
+use crate::layer::Common;
 use crate::problem::Problem;
 use crate::submission::{Submission, in_its_words};
 use crate::{answer, ids};
@@ -100,12 +100,12 @@ struct One {
     wait_ms: u64,
 }
 
-pub(crate) async fn show(asked: &Asked, house: &House) -> Result<Response<Body>, Problem> {
+pub(crate) async fn show(asked: &Asked, common: &Common) -> Result<Response<Body>, Problem> {
     let One { id, wait_ms } = asked.parameters()?;
     let job = match wait_ms {
         0 => found(&asked.calls, id).await?,
         _ => {
-            let _place = place(house)?;
+            let _place = place(common)?;
             ended(&asked.calls, id, Instant::now() + Duration::from_millis(wait_ms)).await?
         }
     };

@@ -1,4 +1,4 @@
-//! The HTTP door of a replica, for programs that speak no gRPC: jobs, machines, events and metrics, on the same port.
+//! The HTTP API of a replica, for programs that speak no gRPC: jobs, machines, events and metrics, on the same port.
 //!
 //! A request becomes calls to the replica's own gRPC services, in the name of its caller. So a route has the rules of the
 //! calls that it makes, and what they mean is decided in one place. The document in `openapi/` says what may be asked and
@@ -9,12 +9,12 @@ mod asked;
 mod calls;
 pub mod dashboard;
 mod document;
-mod door;
 mod events;
 mod files;
 mod guard;
 mod ids;
 mod jobs;
+mod layer;
 mod lists;
 mod logs;
 pub mod look;
@@ -28,4 +28,4 @@ mod source;
 mod submission;
 mod tasks;
 
-pub use door::{Door, Host};
+pub use layer::{Host, Http};

@@ -12,7 +12,7 @@ use tonic::codegen::http::{Response, StatusCode};
 use crate::answer;
 use crate::asked::Asked;
 use crate::calls::Calls;
-use crate::door::House;
+use crate::layer::Common;
 use crate::problem::Problem;
 
 /// Machines of a page, unless the request names another number: the largest take some kilobytes each.
@@ -91,9 +91,9 @@ async fn status(asked: &Asked) -> Result<v1::StatusReply, Problem> {
     asked.calls.read(|calls| async move { calls.cluster().status(v1::StatusRequest {}).await }).await
 }
 
-pub(crate) async fn cluster(asked: &Asked, house: &House) -> Result<Response<Body>, Problem> {
+pub(crate) async fn cluster(asked: &Asked, common: &Common) -> Result<Response<Body>, Problem> {
     let status = status(asked).await?;
-    Ok(answer::json(StatusCode::OK, &proto::json::status(&house.host.address(), &status)))
+    Ok(answer::json(StatusCode::OK, &proto::json::status(&common.host.address(), &status)))
 }
 
 pub(crate) async fn version(asked: &Asked) -> Result<Response<Body>, Problem> {

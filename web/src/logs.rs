@@ -19,8 +19,8 @@ use tonic::codegen::http::{Response, StatusCode};
 use crate::answer;
 use crate::asked::Asked;
 use crate::calls::Calls;
-use crate::door::{Host, House};
 use crate::events::{AGAIN_MS, KIND, LAST, QUIET, place};
+use crate::layer::{Common, Host};
 use crate::problem::Problem;
 use crate::source::{self, AGAIN, ATTEMPT, Source};
 
@@ -58,7 +58,7 @@ struct Reader {
     _place: OwnedSemaphorePermit,
 }
 
-pub(crate) async fn read(asked: &Asked, house: &House) -> Result<Response<Body>, Problem> {
+pub(crate) async fn read(asked: &Asked, common: &Common) -> Result<Response<Body>, Problem> {
     let wanted: Wanted = asked.parameters()?;
     let mut tail_bytes = wanted.tail.as_deref().map(bytes_of).transpose()?.unwrap_or(0);
     if tail_bytes > 0 && wanted.offset > 0 {
@@ -68,7 +68,7 @@ pub(crate) async fn read(asked: &Asked, house: &House) -> Result<Response<Body>,
     if let Some((its, behind)) = last_seen(asked)? {
         (attempt, offset, tail_bytes) = (Some(its), behind, 0);
     }
-    let (calls, host, _place) = (asked.calls.clone(), house.host.clone(), place(house)?);
+    let (calls, host, _place) = (asked.calls.clone(), common.host.clone(), place(common)?);
     let mut reader = Reader { calls, host, wanted, attempt, offset, tail_bytes, open: None, is_done: false, _place };
 
     // What is wrong with the request is told by the status. A follower gets that at once, whenever the job starts.

@@ -8,7 +8,7 @@ use trust::Met;
 use crate::asked::{self, Asked, decoded};
 use crate::calls::{Calls, Inside};
 use crate::document::{DOCUMENT, operation};
-use crate::door::House;
+use crate::layer::Common;
 use crate::operators::{self, Kind};
 use crate::problem::Problem;
 use crate::{answer, dashboard, events, files, guard, jobs, lists, logs, manual, reports, tasks};
@@ -110,27 +110,27 @@ struct Found {
     path: Vec<(String, String)>,
 }
 
-pub(crate) async fn respond(inside: Inside, house: House, request: Request<Body>) -> Response<Body> {
+pub(crate) async fn respond(inside: Inside, common: Common, request: Request<Body>) -> Response<Body> {
     let is_head = request.method() == Method::HEAD;
-    let answer = answered(inside, house, request).await.unwrap_or_else(Problem::into_response);
+    let answer = answered(inside, common, request).await.unwrap_or_else(Problem::into_response);
     if is_head { answer.map(|_| Body::empty()) } else { answer }
 }
 
-async fn answered(inside: Inside, house: House, request: Request<Body>) -> Result<Response<Body>, Problem> {
+async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Result<Response<Body>, Problem> {
     let (mut parts, body) = request.into_parts();
-    guard::check_site(&*house.host, &parts)?;
-    dashboard::show_cookie(&*house.host, &mut parts);
+    guard::check_site(&*common.host, &parts)?;
+    dashboard::show_cookie(&*common.host, &mut parts);
     if let Some(page) = dashboard::Route::of(&parts.method, parts.uri.path()) {
-        return Ok(dashboard::respond(page, inside, &house, parts, body).await);
+        return Ok(dashboard::respond(page, inside, &common, parts, body).await);
     }
-    guard::check_change(&*house.host, &parts)?;
+    guard::check_change(&*common.host, &parts)?;
     let Found { route, operation, path } = find(&parts.method, parts.uri.path())?;
     let parameters = asked::parameters(operation, &path, parts.uri.query().unwrap_or_default())?;
     asked::check_headers(operation, &parts.headers)?;
     let body = asked::body(operation, &parts.headers, body).await?;
     let met = parts.extensions.get::<Met>();
     let stated = || parts.headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()));
-    let user = house.host.name_of(met, &parts.headers);
+    let user = common.host.name_of(met, &parts.headers);
     let user = user.unwrap_or_else(|| stated().unwrap_or_default().into_owned());
     let calls = Calls::new(inside, met.cloned(), &parts.headers);
     let asked = Asked { calls, parameters, body, headers: parts.headers, user };
@@ -138,12 +138,12 @@ async fn answered(inside: Inside, house: House, request: Request<Body>) -> Resul
         Route::ListJobs => jobs::list(&asked).await,
         Route::SubmitJob => jobs::submit(&asked).await,
         Route::PreviewJob => jobs::preview(&asked).await,
-        Route::ShowJob => jobs::show(&asked, &house).await,
+        Route::ShowJob => jobs::show(&asked, &common).await,
         Route::WhyJob => jobs::why(&asked).await,
         Route::Steer(how) => jobs::steer(&asked, how).await,
-        Route::ReadLogs => logs::read(&asked, &house).await,
-        Route::ListFiles => files::list(&asked, &house).await,
-        Route::FetchFile => files::fetch(&asked, &house).await,
+        Route::ReadLogs => logs::read(&asked, &common).await,
+        Route::ListFiles => files::list(&asked, &common).await,
+        Route::FetchFile => files::fetch(&asked, &common).await,
         Route::EndedTasks => tasks::ended(&asked).await,
         Route::ShowTask => tasks::show(&asked).await,
         Route::CancelTasks => tasks::cancel(&asked).await,
@@ -160,8 +160,8 @@ async fn answered(inside: Inside, house: House, request: Request<Body>) -> Resul
         Route::Version => lists::version(&asked).await,
         Route::Manual => Ok(manual::page()),
         Route::ListKeys => lists::keys(&asked).await,
-        Route::WatchKeys => events::watch(&asked, &house).await,
-        Route::ShowCluster => lists::cluster(&asked, &house).await,
+        Route::WatchKeys => events::watch(&asked, &common).await,
+        Route::ShowCluster => lists::cluster(&asked, &common).await,
         Route::ReportUsage => reports::usage(&asked).await,
         Route::ReportIdle => reports::idle(&asked).await,
         Route::ReportService => reports::service(&asked).await,

@@ -9,7 +9,7 @@ use tonic::codegen::http::StatusCode;
 use tonic::{Code, Status, Streaming};
 
 use crate::calls::Calls;
-use crate::door::Host;
+use crate::layer::Host;
 use crate::problem::Problem;
 
 /// How long an agent may take to answer. It waits up to 10 s for an attempt that is about to start.

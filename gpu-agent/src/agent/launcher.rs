@@ -20,12 +20,12 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 use trust::{Ca, Holder, Key, Pass};
 
+use super::access::Access;
 use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount};
 use super::attempts::{Attempts, Kept};
 use super::core::{Event, Launch};
 use super::cpus::Cpus;
 use super::declared::Devices;
-use super::door::Door;
 use super::enforced::Enforced;
 use super::environment;
 use super::events::Root;
@@ -91,7 +91,7 @@ pub struct Setup {
     /// Why no job may start on this machine; `None` = jobs may start.
     pub refusal: Option<String>,
     /// The way to the attempts, which may be closed at any time.
-    pub door: Door,
+    pub access: Access,
     pub shim: Vec<OsString>,
     pub containment: Containment,
     pub enforced: Enforced,
@@ -254,7 +254,7 @@ impl Launcher {
 
     /// The user that the attempt runs as; `None` = the agent's own.
     fn check(&self, launch: &Launch) -> Result<Option<User>, Fault> {
-        if let Some(why) = self.setup.refusal.clone().or_else(|| self.setup.door.closed()) {
+        if let Some(why) = self.setup.refusal.clone().or_else(|| self.setup.access.closed()) {
             return Err(Fault { node: true, why });
         }
         if let Some(why) = environment::fault(&launch.body) {

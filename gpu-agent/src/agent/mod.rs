@@ -1,6 +1,7 @@
 //! The agent joins a cluster, runs attempts, keeps their leases and reports their ends. All its decisions are in the
 //! pure [`core`]; the rest of this module is the I/O around it.
 
+mod access;
 pub mod accounts;
 pub mod admission;
 pub mod attach;
@@ -16,7 +17,6 @@ pub mod copied;
 pub mod core;
 pub mod cpus;
 pub mod declared;
-mod door;
 mod driver;
 mod enforced;
 pub mod environment;

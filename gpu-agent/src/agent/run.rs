@@ -15,12 +15,12 @@ use proto::v1;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
+use super::access::Access;
 use super::accounts::Accounts;
 use super::caretaker::Disk;
 use super::conditions::Conditions;
 use super::containers::Containers;
 use super::core::{Action, Core, Event};
-use super::door::Door;
 use super::driver::Driver;
 use super::files::{Files, Lane};
 use super::home::Home;
@@ -208,7 +208,7 @@ struct Agent {
     renewal: Renewal,
     accounts: Accounts,
     needs: Needs,
-    door: Door,
+    access: Access,
     unreached: Unreached,
     containers: Containers,
     /// Why no job may start here, as found at the agent's start.

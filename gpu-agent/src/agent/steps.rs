@@ -19,7 +19,7 @@ use trust::Met;
 use super::logs::{Logs, has_ended, missing};
 use crate::shim::control::{Control, Phase};
 use crate::shim::record;
-use crate::shim::steps::{DOOR, link, name_of};
+use crate::shim::steps::{SOCKET, link, name_of};
 
 /// Messages buffered for a slow caller.
 const AHEAD: usize = 4;
@@ -61,7 +61,7 @@ impl Logs {
     fn reach(&self, call: &StepCall) -> Result<OwnedFd, Status> {
         let (dir, token) = (self.attempts.rank_dir(call.token, call.rank), call.token);
         let name = match &call.what {
-            Some(What::Start(_)) => DOOR.to_owned(),
+            Some(What::Start(_)) => SOCKET.to_owned(),
             Some(What::Step(step)) => name_of(*step),
             None => return Err(error::refusal(reason::INVALID_ARGUMENT, "the call names no step and starts none")),
         };

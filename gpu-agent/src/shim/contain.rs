@@ -14,17 +14,17 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getegid, geteuid};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
-use super::inside::Door;
+use super::inside::Container;
 use super::record::{self, Containment, is_gone};
 use super::{groups, limits};
 
 /// How many times in a row to look for new descendants.
 const LOOKS: usize = 100;
 
-/// Call before forking the process that will watch: that child becomes init of the new namespace. `door`: that of the rank's
-/// container.
-pub fn separate(containment: &Containment, door: Option<&Door>) -> io::Result<()> {
-    let has_user_namespace = door.map_or(Ok(false), Door::take_rights)?;
+/// Call before forking the process that will watch: that child becomes init of the new namespace. `container`: the rank's, if it has
+/// one.
+pub fn separate(containment: &Containment, container: Option<&Container>) -> io::Result<()> {
+    let has_user_namespace = container.map_or(Ok(false), Container::take_rights)?;
     match containment {
         Containment::PidNamespace { user_namespace } => {
             let needs_one = *user_namespace && !has_user_namespace;

@@ -40,8 +40,8 @@ pub fn is_of_images(dir: &Path) -> bool {
     OF_IMAGES.iter().any(|known| dir == Path::new(known))
 }
 
-/// The way into a container.
-pub struct Door {
+/// The namespaces by which a process enters a container.
+pub struct Container {
     /// Its user namespace, if it has one of its own.
     user: Option<File>,
     files: File,
@@ -62,7 +62,7 @@ impl Refused {
     }
 }
 
-impl Door {
+impl Container {
     /// That of a rank's container; `None` = it runs in none. To be called where the holder still has its number.
     pub fn of(spec: &Spec) -> io::Result<Option<Self>> {
         spec.inside.as_ref().map(|inside| Self::held_by(inside.holder)).transpose()
@@ -73,9 +73,9 @@ impl Door {
         let number = holder.number.to_string();
         let (user, own) = (space(&number, "user")?, space("self", "user")?);
         let is_own = user.metadata()?.ino() == own.metadata()?.ino();
-        let door = Self { user: (!is_own).then_some(user), files: space(&number, "mnt")? };
+        let container = Self { user: (!is_own).then_some(user), files: space(&number, "mnt")? };
         // Checked last: another process may have got the number.
-        if holder.is_alive() { Ok(door) } else { Err(io::Error::other("the container has ended")) }
+        if holder.is_alive() { Ok(container) } else { Err(io::Error::other("the container has ended")) }
     }
 
     /// Takes on the rights that its user namespace gives; true = it has one.

@@ -34,7 +34,7 @@ pub fn dissolve(rank_dir: &Path) {
 }
 
 /// A process of one thread that writes 0 into each of these files is in the groups from then on, with all that it starts.
-pub fn doors(held: &[Group]) -> Vec<File> {
+pub fn files_to_enter(held: &[Group]) -> Vec<File> {
     // To move a whole process, the kernel stops all forks of the machine for milliseconds. Only v1 moves single threads.
     let file = |group: &Group| group.path.join(if group.is_v2 { "cgroup.procs" } else { "tasks" });
     let paths: BTreeSet<PathBuf> = held.iter().map(file).collect();

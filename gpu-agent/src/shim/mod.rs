@@ -45,7 +45,7 @@ use nix::unistd::{ForkResult, fork};
 use crate::agent::look;
 use crate::clock;
 use crate::discovery::cuda;
-use inside::Door;
+use inside::Container;
 use record::Containment;
 
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
@@ -92,8 +92,8 @@ fn probe(kind: &str, holder: Option<&OsString>) -> io::Result<()> {
         _ => Containment::Weak,
     };
     let holder = holder.map(|number| number.to_string_lossy().parse::<i32>().map_err(io::Error::other)).transpose()?;
-    let door = holder.map(|number| record::Pid::of(number).and_then(Door::held_by)).transpose()?;
-    contain::separate(&containment, door.as_ref())?;
+    let container = holder.map(|number| record::Pid::of(number).and_then(Container::held_by)).transpose()?;
+    contain::separate(&containment, container.as_ref())?;
     // SAFETY: this process has one thread.
     match unsafe { fork() }? {
         ForkResult::Parent { child } => match waitpid(child, None)? {
@@ -102,7 +102,8 @@ fn probe(kind: &str, holder: Option<&OsString>) -> io::Result<()> {
             other => Err(io::Error::other(format!("{kind}: {other:?}"))),
         },
         ForkResult::Child => {
-            let tried = contain::settle(&containment).and_then(|()| door.map_or(Ok(()), |door| door.try_out()));
+            let tried =
+                contain::settle(&containment).and_then(|()| container.map_or(Ok(()), |container| container.try_out()));
             std::process::exit(tried.map_or_else(|error| error.raw_os_error().unwrap_or(1), |()| 0))
         }
     }

@@ -19,7 +19,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{chdir, ioctl_tiocsctty};
 
 use super::attached::{self, Sinks};
-use super::inside::{self, Door};
+use super::inside::{self, Container};
 use super::record::{Containment, Group, Spec};
 use super::{command, contain, core_dumps, descriptors, limits, memory, output, place, sinks};
 
@@ -98,18 +98,18 @@ pub fn start(
     held: &[Group],
     late: Vec<(String, String)>,
     input: Option<OwnedFd>,
-    door: Option<&Door>,
+    container: Option<&Container>,
 ) -> Result<(Starting, Sources), Failure> {
     let (log, output) = output::pipe(spec.user.as_ref()).map_err(node("pipe of the output"))?;
     let has_files = spec.attached.stdout.is_some() || spec.attached.stderr.is_some();
     let way = has_files.then(sinks::way).transpose().map_err(node("way of the files for its output"))?;
     let (ours, theirs) = way.unzip();
     let ends = Ends { input, output, errors: None, is_terminal: false, files: theirs };
-    let starting = start_on(ends, spec, held, late, door)?;
+    let starting = start_on(ends, spec, held, late, container)?;
     Ok((starting, Sources { log, files: ours }))
 }
 
-/// Makes the rank's process in a session of its own. It enters the groups in `held`, and the container behind `door`.
+/// Makes the rank's process in a session of its own. It enters the groups in `held`, and `container`.
 /// `late` adds what is known only once the barrier opens to the spec's environment. It does not wait for the command to
 /// run, since the shim must keep the deadline meanwhile.
 pub fn start_on(
@@ -117,7 +117,7 @@ pub fn start_on(
     spec: &Spec,
     held: &[Group],
     late: Vec<(String, String)>,
-    door: Option<&Door>,
+    container: Option<&Container>,
 ) -> Result<Starting, Failure> {
     let image = Program::of(spec, late)?;
     if let (Some(input), Some(user)) = (&ends.input, &spec.user) {
@@ -128,8 +128,8 @@ pub fn start_on(
     let script = attached::open(&spec.attached).map_err(node("file of its script"))?;
     let (answer, told) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
     let (cpus, groups) = (cpu_set(&spec.cpus), groups(spec));
-    let limits = limits::doors(held);
-    let child = Child { spec, shim: Pid::this(), image, script, ends, cgroup, limits, cpus, groups, door };
+    let limits = limits::files_to_enter(held);
+    let child = Child { spec, shim: Pid::this(), image, script, ends, cgroup, limits, cpus, groups, container };
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, answer }),
@@ -223,12 +223,12 @@ struct Child<'a> {
     script: Option<File>,
     ends: Ends,
     cgroup: Option<File>,
-    /// The doors of the groups that hold it to its limits.
+    /// The files by which it enters the groups that hold it to its limits.
     limits: Vec<File>,
     cpus: Option<CpuSet>,
     groups: Vec<Gid>,
     /// To the rank's container.
-    door: Option<&'a Door>,
+    container: Option<&'a Container>,
 }
 
 impl Child<'_> {
@@ -238,12 +238,12 @@ impl Child<'_> {
         let mut env = self.image.env.clone();
         let files = self.ends.files.as_ref();
         let open_sinks = || files.map(|way| Sinks::open(&self.spec.attached, way, &self.spec.node)).unwrap_or_default();
-        let (told, sinks) = match self.door.zip(self.spec.inside.as_ref()) {
-            Some((door, inside)) => {
+        let (told, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
+            Some((container, inside)) => {
                 // They are files of the machine, which the container may not show.
                 let sinks =
                     inside::with_rights_of(self.spec.user.as_ref(), open_sinks).map_err(inside::Refused::of_machine)?;
-                let (start, told) = door.enter(self.spec, inside)?;
+                let (start, told) = container.enter(self.spec, inside)?;
                 self.take_rights().map_err(Refused::at(STEP_RIGHTS))?;
                 chdir(&start).map_err(|error| Refused {
                     step: STEP_DIRECTORY,

@@ -15,7 +15,7 @@ use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerf
 
 use super::control::{Control, Phase};
 use super::gauge::Gauge;
-use super::inside::Door;
+use super::inside::Container;
 use super::output::{Log, Output};
 use super::rank::{self, Answer, Ends, Failure, Sources, Starting};
 use super::reap::{Reaped, reap};
@@ -46,21 +46,21 @@ pub(super) struct Order {
     /// Standard input of the rank; `None` = none.
     pub(super) input: Option<OwnedFd>,
     /// Of the rank's container.
-    pub(super) door: Option<Door>,
+    pub(super) container: Option<Container>,
 }
 
 /// Starts the shim of a rank that is alone on its machine.
 pub(super) fn launch(dir: &Path) -> io::Result<()> {
     let (lock, input) = (take_stdin()?, take_stdout()?);
     let prepared = Spec::take(dir).and_then(|spec| {
-        let door = Door::of(&spec)?;
-        contain::separate(&spec.containment, door.as_ref()).map(|()| (spec, door))
+        let container = Container::of(&spec)?;
+        contain::separate(&spec.containment, container.as_ref()).map(|()| (spec, container))
     });
-    let (spec, door) = match prepared {
+    let (spec, container) = match prepared {
         Ok(prepared) => prepared,
         Err(error) => return record(dir, node_fault("shim", &error)),
     };
-    let order = Order { dir: dir.to_owned(), lock, input: spec.input.then_some(input), door, spec };
+    let order = Order { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container, spec };
     let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
@@ -109,11 +109,11 @@ pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
 /// `proc`: a mount of /proc that shows this process under the number by which the agent knows it.
 pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result<()> {
     let _ = setsid();
-    let Order { dir, lock: _lock, spec, input, door } = order;
+    let Order { dir, lock: _lock, spec, input, container } = order;
     let prepared = record::Pid::of_self(proc)
         .and_then(|me| me.write(&dir))
         .and_then(|()| contain::settle(&spec.containment))
-        .and_then(|()| Shim::new(&dir, spec, (input, door), told));
+        .and_then(|()| Shim::new(&dir, spec, (input, container), told));
     match prepared {
         Ok(shim) => shim.run(),
         Err(error) => record(&dir, node_fault("shim", &error)),
@@ -144,7 +144,7 @@ struct Shim {
     rank: Option<Pid>,
     starting: Option<Starting>,
     input: Option<OwnedFd>,
-    door: Option<Door>,
+    container: Option<Container>,
     output: Option<Output>,
     /// What copies to files of the user.
     files: Option<(Output, Sender<String>)>,
@@ -162,7 +162,12 @@ struct Shim {
 }
 
 impl Shim {
-    fn new(dir: &Path, spec: Spec, (input, door): (Option<OwnedFd>, Option<Door>), told: OwnedFd) -> io::Result<Self> {
+    fn new(
+        dir: &Path,
+        spec: Spec,
+        (input, container): (Option<OwnedFd>, Option<Container>),
+        told: OwnedFd,
+    ) -> io::Result<Self> {
         let mut mask = SigSet::empty();
         for signal in
             [Signal::SIGCHLD, Signal::SIGUSR1, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT]
@@ -181,7 +186,7 @@ impl Shim {
             rank: None,
             starting: None,
             input,
-            door,
+            container,
             output: None,
             files: None,
             saving: None,
@@ -220,7 +225,7 @@ impl Shim {
                 self.ready(Phase::Waiting);
             }
             if self.takes_steps() {
-                self.steps.let_in(&self.dir, &self.spec, self.door.as_ref(), || late_environment(&self.dir));
+                self.steps.let_in(&self.dir, &self.spec, self.container.as_ref(), || late_environment(&self.dir));
             }
             self.sleep_until(at)?;
         }
@@ -274,8 +279,10 @@ impl Shim {
             true => {
                 self.start_on_terminal(&held).map(|(starting, session)| (starting, Writer::Terminal(Box::new(session))))
             }
-            false => rank::start(&self.spec, &held, late_environment(&self.dir), self.input.take(), self.door.as_ref())
-                .map(|(starting, sources)| (starting, Writer::Pipes(sources))),
+            false => {
+                rank::start(&self.spec, &held, late_environment(&self.dir), self.input.take(), self.container.as_ref())
+                    .map(|(starting, sources)| (starting, Writer::Pipes(sources)))
+            }
         };
         let (starting, writer) = match started {
             Ok(started) => started,
@@ -313,13 +320,13 @@ impl Shim {
 
     fn start_on_terminal(&self, held: &[Group]) -> Result<(Starting, Session), Failure> {
         let open = || -> io::Result<(Session, OwnedFd)> {
-            let door = steps::link::open(&self.dir, &steps::name_of(0))?;
+            let listener = steps::link::open(&self.dir, &steps::name_of(0))?;
             let (ours, theirs) = terminal::open(self.spec.user.as_ref())?;
-            Ok((Session::of_terminal(door, 0, ours)?, theirs))
+            Ok((Session::of_terminal(listener, 0, ours)?, theirs))
         };
         let (session, theirs) = open().map_err(|error| Failure::of_node(format!("terminal: {error}")))?;
         let ends = Ends { input: None, output: theirs, errors: None, is_terminal: true, files: None };
-        let starting = rank::start_on(ends, &self.spec, held, late_environment(&self.dir), self.door.as_ref())?;
+        let starting = rank::start_on(ends, &self.spec, held, late_environment(&self.dir), self.container.as_ref())?;
         Ok((starting, session))
     }
 
@@ -496,7 +503,7 @@ impl Shim {
         ];
         fds.extend(self.starting.iter().map(|starting| PollFd::new(starting, PollFlags::IN)));
         if self.takes_steps() {
-            fds.extend(self.steps.door().map(|door| PollFd::new(door, PollFlags::IN)));
+            fds.extend(self.steps.listener().map(|listener| PollFd::new(listener, PollFlags::IN)));
         }
         match poll(&mut fds, leap::wake().as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => Ok(()),

@@ -16,7 +16,7 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, setsid};
 
 use super::contain;
-use super::inside::Door;
+use super::inside::Container;
 use super::record::{self, Spec};
 use super::single::{Order, node_fault, record as write_record, take_stdout, wait_until_ready, watch_over};
 
@@ -39,7 +39,7 @@ pub fn launch(args: &[OsString]) -> io::Result<()> {
     let order = |(dir, lock): (PathBuf, OwnedFd)| {
         let spec = Spec::take(&dir)?;
         let input = if spec.input { input.take() } else { None };
-        Ok(Order { dir, lock, door: Door::of(&spec)?, spec, input })
+        Ok(Order { dir, lock, container: Container::of(&spec)?, spec, input })
     };
     let orders: Vec<Order> = match ranks.into_iter().map(order).collect() {
         Ok(orders) => orders,
@@ -47,7 +47,7 @@ pub fn launch(args: &[OsString]) -> io::Result<()> {
     };
     drop(input);
     let separated =
-        orders.first().map_or(Ok(()), |order| contain::separate(&order.spec.containment, order.door.as_ref()));
+        orders.first().map_or(Ok(()), |order| contain::separate(&order.spec.containment, order.container.as_ref()));
     if let Err(error) = separated {
         return failed(error);
     }

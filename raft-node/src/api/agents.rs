@@ -17,7 +17,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::requests::Present;
 use super::{Api, REPLY_BYTES, attached, requests, spec, status};
 use crate::leader::{Beat, LeaderContext, Link, LinkEnd, rivals};
-use crate::machines::Machine;
+use crate::machines::CallingMachine;
 
 /// Messages that may wait in a stream for its transport.
 const STREAM_BUFFER: usize = 4;
@@ -25,7 +25,7 @@ const STREAM_BUFFER: usize = 4;
 #[tonic::async_trait]
 impl v1::agents_server::Agents for Api {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {
-        let (machine, request) = (Machine::behind(&request), request.into_inner());
+        let (machine, request) = (CallingMachine::behind(&request), request.into_inner());
         let (instance, has_other_name) = (request.instance.clone(), request.has_other_name);
         let context = self.context()?;
         let register = requests::register(request, self.present_time(&context))?;
@@ -75,7 +75,7 @@ impl v1::agents_server::Agents for Api {
         let context = self.context()?;
         let (out, stream) = mpsc::channel(STREAM_BUFFER);
         let (link, end) = Link::new();
-        let machine = Machine::behind(&request);
+        let machine = CallingMachine::behind(&request);
         tokio::spawn(listen(context.clone(), machine, request.into_inner(), link, out.clone()));
         tokio::spawn(speak(self.clone(), context, end, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -83,7 +83,7 @@ impl v1::agents_server::Agents for Api {
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
         let context = self.context()?;
-        let machine = Machine::behind(&request);
+        let machine = CallingMachine::behind(&request);
         let report = requests::report(request.into_inner(), self.present_time(&context))?;
         self.replica.look(|state| machine.check(state, report.node))?;
         let items = report.items.len();
@@ -112,7 +112,7 @@ impl v1::agents_server::Agents for Api {
         // The state of a follower may be older than what the agent reports against.
         self.context()?;
         let actor = format!("node {}", request.get_ref().node_id);
-        let machine = Machine::behind(&request);
+        let machine = CallingMachine::behind(&request);
         self.replica.look(|state| machine.check(state, NodeId(request.get_ref().node_id)))?;
         let fitness = requests::fitness(&self.replica.state(), request.get_ref());
         if let Some(command) = fitness {
@@ -131,7 +131,7 @@ impl v1::agents_server::Agents for Api {
     ) -> Result<Response<v1::FetchBodiesReply>, Status> {
         self.context()?;
         let state = self.replica.state();
-        let placed = Machine::behind(&request).jobs(&state);
+        let placed = CallingMachine::behind(&request).jobs(&state);
         let is_placed = |id: &u64| placed.as_ref().is_none_or(|placed| placed.contains(&JobId(*id)));
         // Jobs that are gone or elsewhere are left out: they have no lease there, as the next desired set shows. An agent
         // that gets only some of the bodies asks for the rest.
@@ -148,7 +148,7 @@ impl v1::agents_server::Agents for Api {
 
     async fn seek(&self, request: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
         let context = self.context()?;
-        let machine = Machine::behind(&request);
+        let machine = CallingMachine::behind(&request);
         let v1::SeekRequest { node_id, token, lacks } = request.into_inner();
         let at = (NodeId(node_id), Token(token));
         let body = self.replica.look(|state| {
@@ -202,7 +202,7 @@ fn is_silent(context: &LeaderContext, state: &State, name: &str) -> bool {
 /// Reads heartbeats until the stream or the term ends.
 async fn listen(
     context: Arc<LeaderContext>,
-    machine: Machine,
+    machine: CallingMachine,
     mut beats: Streaming<v1::AgentMessage>,
     link: Link,
     out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,

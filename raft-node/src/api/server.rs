@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use tonic::transport::Server;
 use tower::layer::layer_fn;
 use tower::util::{MapRequestLayer, MapResponseLayer};
-use web::{Door, Host};
+use web::{Host, Http};
 
 use super::Api;
 use super::etcd::with_bearer;
@@ -76,7 +76,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
     let host: Arc<dyn Host> = relayed.clone();
     let server = Server::builder()
         .accept_http1(true)
-        .layer(layer_fn(move |inner| Door::new(inner, host.clone())))
+        .layer(layer_fn(move |inner| Http::new(inner, host.clone())))
         .layer(MapRequestLayer::new(with_bearer))
         .layer(layer_fn(move |inner| Relay::new(inner, relayed.clone())))
         .layer(MapResponseLayer::new(move |answer| roll.name_in(answer)))

@@ -10,7 +10,7 @@ use crate::world::{Capacity, Request, UNBOUNDED};
 
 /// Names are numbers in the lists of `Log`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Machine {
+struct LoggedMachine {
     gpus: u64,
     /// In thousandths.
     cpus: u64,
@@ -25,7 +25,7 @@ struct Machine {
 
 pub(super) struct Fleet {
     /// By their numbers in `Log::machines`.
-    machines: Vec<Machine>,
+    machines: Vec<LoggedMachine>,
 }
 
 /// The machines for a partition, a type of GPUs and a constraint.
@@ -49,8 +49,8 @@ impl Fleet {
     /// Every machine that is listed, or on which a job ran. It has at least what was in use at a time: some sites give
     /// out more than there is, and others note all memory for each job.
     pub fn of(log: &mut Log, nodes: &[Node<'_>]) -> Self {
-        let listed: Vec<(u32, Machine)> = nodes.iter().map(|node| listed(log, node)).collect();
-        let mut machines = vec![Machine::default(); log.machines.names.len()];
+        let listed: Vec<(u32, LoggedMachine)> = nodes.iter().map(|node| listed(log, node)).collect();
+        let mut machines = vec![LoggedMachine::default(); log.machines.names.len()];
         for (number, machine) in listed {
             machines[number as usize] = machine;
         }
@@ -73,7 +73,7 @@ impl Fleet {
 
     /// A machine that ran nothing and is out of service has nothing to give.
     pub fn capacities(&self) -> Vec<Capacity> {
-        let of = |machine: &Machine| {
+        let of = |machine: &LoggedMachine| {
             let is_there = machine.has_run || !machine.is_out;
             let most = |value: u64| if is_there { value.min(u64::from(UNBOUNDED)) as u32 } else { 0 };
             let (gpus, cpus, mem_mib) = (most(machine.gpus), most(machine.cpus), most(machine.mem_mib));
@@ -91,11 +91,11 @@ impl Fleet {
         }
         let is_any = log.partitions.name(job.partition).is_empty();
         let any_type = log.gpu_types.name(job.asked_type).is_empty();
-        let serves = |machine: &Machine| is_any || machine.partitions.contains(&job.partition);
-        let suits = |machine: &Machine| {
+        let serves = |machine: &LoggedMachine| is_any || machine.partitions.contains(&job.partition);
+        let suits = |machine: &LoggedMachine| {
             (any_type || machine.gpu_types.contains(&job.asked_type)) && machine.meets(log, job.constraint)
         };
-        let numbers = |suits: &dyn Fn(&Machine) -> bool| -> Vec<u32> {
+        let numbers = |suits: &dyn Fn(&LoggedMachine) -> bool| -> Vec<u32> {
             let all = (0u32..).zip(&self.machines);
             all.filter(|(_, machine)| serves(machine) && suits(machine)).map(|(number, _)| number).collect()
         };
@@ -109,8 +109,8 @@ impl Fleet {
 }
 
 /// The number and the record of a machine that `scontrol` lists.
-fn listed(log: &mut Log, node: &Node<'_>) -> (u32, Machine) {
-    let machine = Machine {
+fn listed(log: &mut Log, node: &Node<'_>) -> (u32, LoggedMachine) {
+    let machine = LoggedMachine {
         gpus: node.gpus,
         cpus: node.cpus * 1_000,
         mem_mib: node.mem_mib,
@@ -125,7 +125,7 @@ fn listed(log: &mut Log, node: &Node<'_>) -> (u32, Machine) {
 
 impl Load {
     /// A job begins on the machine.
-    fn begin(&mut self, job: &Ran, machine: &mut Machine) {
+    fn begin(&mut self, job: &Ran, machine: &mut LoggedMachine) {
         let has_ended = |Reverse((end_s, _)): &Reverse<(u64, Request)>| *end_s <= job.start_s;
         while let Some(Reverse((_, part))) = self.ends.peek().copied().filter(has_ended) {
             self.ends.pop();
@@ -143,7 +143,7 @@ impl Load {
     }
 }
 
-impl Machine {
+impl LoggedMachine {
     /// Features joined by `&` or by `|`. Anything else is met where such a job ran.
     fn meets(&self, log: &Log, constraint: u32) -> bool {
         let text = log.constraints.name(constraint);

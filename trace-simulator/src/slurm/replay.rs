@@ -122,7 +122,7 @@ struct Queue {
     rank: Option<(Rank, Rank)>,
 }
 
-struct Machine {
+struct ReplayedMachine {
     free: Free,
     /// When jobs reach their limits, and their requests, in this order.
     holds: Vec<(u64, Request)>,
@@ -180,7 +180,7 @@ struct Play<'a> {
     lanes: &'a [Lane],
     tasks: &'a [Task],
     aged_after_ms: u64,
-    machines: Vec<Machine>,
+    machines: Vec<ReplayedMachine>,
     users: Vec<User>,
     queues: Vec<Queue>,
     number_of: BTreeMap<Kind, usize>,
@@ -197,7 +197,7 @@ struct Play<'a> {
 
 /// Plays the tasks, which stand in the order of their arrival. Those in `begun` have their machines from the beginning.
 pub(super) fn play(capacities: &[Capacity], lanes: &[Lane], tasks: &[Task], begun: &[(u32, &[u32])]) -> Played {
-    let machine = |capacity: &Capacity| Machine { free: Free::of(capacity), holds: Vec::new(), version: 1 };
+    let machine = |capacity: &Capacity| ReplayedMachine { free: Free::of(capacity), holds: Vec::new(), version: 1 };
     let users = tasks.iter().map(|task| task.kind.user as usize + 1).max().unwrap_or(0);
     let mut play = Play {
         capacities,
@@ -484,7 +484,7 @@ impl Play<'_> {
     }
 }
 
-impl Machine {
+impl ReplayedMachine {
     fn take(&mut self, until_s: u64, request: &Request) {
         self.free.take(request, Slot::Fresh);
         let at = self.holds.partition_point(|(other_s, _)| *other_s <= until_s);
@@ -523,7 +523,7 @@ impl Machine {
 
 impl Pool {
     /// Finds out when the machines of the lane have room for the request, where that is not known.
-    fn follow(&mut self, lane: &Lane, machines: &[Machine], request: &Request) {
+    fn follow(&mut self, lane: &Lane, machines: &[ReplayedMachine], request: &Request) {
         if self.request != Some(*request) {
             self.request = Some(*request);
             self.ready = vec![(0, 0); lane.machines.len()];

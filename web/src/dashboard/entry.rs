@@ -17,7 +17,7 @@ use super::frame::{self, Page, Tab, View};
 use super::query::{Query, encoded};
 use super::words::sentence;
 use crate::asked::decoded;
-use crate::door::Host;
+use crate::layer::Host;
 use crate::problem::Problem;
 
 /// Browsers take a cookie with this prefix only over TLS, and only from the host itself.

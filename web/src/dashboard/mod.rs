@@ -28,9 +28,9 @@ use trust::Met;
 
 use crate::asked::decoded;
 use crate::calls::{Calls, Inside};
-use crate::door::{Host, House};
 use crate::guard;
 use crate::jobs::Steer;
+use crate::layer::{Common, Host};
 use crate::problem::Problem;
 use assets::Asset;
 pub(crate) use entry::show_cookie;
@@ -109,11 +109,11 @@ impl Visit<'_> {
     }
 }
 
-pub(crate) async fn respond(route: Route, inside: Inside, house: &House, parts: Parts, body: Body) -> Response<Body> {
+pub(crate) async fn respond(route: Route, inside: Inside, common: &Common, parts: Parts, body: Body) -> Response<Body> {
     let calls = Calls::new(inside, parts.extensions.get::<Met>().cloned(), &parts.headers);
     let query = Query::read(parts.uri.query().unwrap_or_default());
-    let visit = Visit { host: &*house.host, calls, parts, query };
-    match answer(route, &visit, &house.pages, body).await {
+    let visit = Visit { host: &*common.host, calls, parts, query };
+    match answer(route, &visit, &common.pages, body).await {
         Ok(answer) => answer,
         Err(problem) if entry::is_missing(&problem) => entry::ask(&visit, &problem),
         Err(problem) => refusal(&problem),

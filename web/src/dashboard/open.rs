@@ -30,7 +30,7 @@ use super::frame::{Page, Tab, View};
 use super::kept::locked;
 use super::query::{Query, address};
 use super::{Route, refusal};
-use crate::door::{Host, House};
+use crate::layer::{Common, Host};
 use crate::{guard, routes};
 
 /// Where the link leads.
@@ -90,7 +90,7 @@ impl Window {
     /// Ends only with an error.
     pub async fn serve(self, listener: TcpListener) -> io::Result<()> {
         let window = Arc::new(self);
-        let house = House::new(window.clone());
+        let common = Common::new(window.clone());
         let incoming = stream::unfold(listener, |listener| async {
             let accepted = async {
                 let (stream, _) = listener.accept().await?;
@@ -100,13 +100,13 @@ impl Window {
             Some((accepted.await, listener))
         });
         let pages = service_fn(move |request| {
-            let (window, house) = (window.clone(), house.clone());
-            async move { Ok::<_, Infallible>(window.respond(house, request).await) }
+            let (window, common) = (window.clone(), common.clone());
+            async move { Ok::<_, Infallible>(window.respond(common, request).await) }
         });
         Server::builder().accept_http1(true).serve_with_incoming(pages, incoming).await.map_err(io::Error::other)
     }
 
-    async fn respond(self: Arc<Self>, house: House, request: Request<Body>) -> Response<Body> {
+    async fn respond(self: Arc<Self>, common: Common, request: Request<Body>) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
         if let Err(problem) = guard::check_site(&*self, &parts) {
             return refusal(&problem);
@@ -129,7 +129,7 @@ impl Window {
             let window = self.clone();
             async move { Ok(window.pass_on(request).await.unwrap_or_else(Status::into_http)) }
         });
-        routes::respond(BoxCloneSyncService::new(inside), house, Request::from_parts(parts, body)).await
+        routes::respond(BoxCloneSyncService::new(inside), common, Request::from_parts(parts, body)).await
     }
 
     /// Browsers send a cookie to each port of its host, so each window has its own.

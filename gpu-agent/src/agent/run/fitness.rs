@@ -139,7 +139,7 @@ impl Agent {
         if let Some(no_jobs) = &self.no_jobs {
             return Some((no_jobs.word, no_jobs.why.clone()));
         }
-        if let Some(why) = self.door.closed() {
+        if let Some(why) = self.access.closed() {
             return Some((health::DIR_CLOSED, format!("{why}; it comes back by itself then")));
         }
         if let Some(what) = self.files.hangs() {

@@ -15,6 +15,7 @@ use tokio::task::JoinHandle;
 use trust::{Key, Tls};
 
 use super::{Agent, channels};
+use crate::agent::access::Access;
 use crate::agent::accounts::Accounts;
 use crate::agent::admission::{self, Admission};
 use crate::agent::attach::{Site, attach_all, catch_up, look_again};
@@ -25,7 +26,6 @@ use crate::agent::containers::{self, Containers, Programs};
 use crate::agent::core::{Core, Event};
 use crate::agent::cpus::Cpus;
 use crate::agent::declared::Devices;
-use crate::agent::door::Door;
 use crate::agent::driver::Driver;
 use crate::agent::enforced::{Enforced, base_v2};
 use crate::agent::fence::{Fence, Found};
@@ -75,11 +75,11 @@ impl Agent {
         let directory = Directory::open(&options, is_open, &files).await?;
         options.ca = directory.admission.as_ref().map(|admission| admission.tls.ca());
         let is_busy = !directory.fence.content.live.is_empty();
-        let machine = Machine::look(&options, &directory.identity, is_busy).await?;
+        let machine = Equipment::look(&options, &directory.identity, is_busy).await?;
         let namespace = machine.namespace();
         let (mut agent, work) = Self::assemble(options, files, lane, directory, machine).await?;
         agent.look_at_gpus().await;
-        agent.door.look().await;
+        agent.access.look().await;
         agent.start_threads(work)?;
         tokio::spawn(service::look(cpu_seconds));
         let _ = agent.senders.events.send(Event::Tick);
@@ -93,7 +93,7 @@ impl Agent {
         files: Files,
         lane: Lane,
         directory: Directory,
-        machine: Machine,
+        machine: Equipment,
     ) -> Result<(Self, Work), Error> {
         let Directory { identity, joined, admission, boot, mut fence, found, attempts } = directory;
         let renewal = Renewal::of(&options)?;
@@ -102,7 +102,7 @@ impl Agent {
         let inputs = Inputs::new(attempts.clone(), CLIENT_COMES);
         let named = (&*machine.name, tls.is_some());
         let needs = Needs::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), &options.shim);
-        let door = Door::to(attempts.root(), &machine.accounts);
+        let access = Access::to(attempts.root(), &machine.accounts);
         let logs = (inputs.clone(), attempts.clone(), needs.clone());
         let (address, time) = serve_logs(&options, &identity, logs, cluster.clone(), &lane.handle, tls.clone()).await?;
         let facts = machine.facts(&options, &identity, address.port());
@@ -115,7 +115,7 @@ impl Agent {
         let mut core = Core::new(seen.max((joined.generation, 0)));
         identity.membership.follow(seen.0)?;
         let joined = Joined { generation: joined.generation.max(seen.0), ..joined };
-        let Machine { hardware, devices, backend, accounts, no_jobs, containment, enforced, .. } = machine;
+        let Equipment { hardware, devices, backend, accounts, no_jobs, containment, enforced, .. } = machine;
         let mut cpus = Cpus::new(hardware.cpus_by_numa.clone());
         let site = Site { attempts: attempts.clone(), shims: shims.clone(), boot: boot.clone(), found };
         let settled = take_over(&site, &mut fence, &mut cpus, &mut core, &senders.events, &lane.handle)?;
@@ -179,7 +179,7 @@ impl Agent {
             renewal,
             accounts,
             needs,
-            door,
+            access,
             unreached: Unreached::default(),
             containers,
             no_jobs,
@@ -241,7 +241,7 @@ impl Agent {
             boot,
             accounts: self.accounts.clone(),
             refusal: self.no_jobs.as_ref().map(|no_jobs| no_jobs.why.clone()),
-            door: self.door.clone(),
+            access: self.access.clone(),
             shim: options.shim.clone(),
             containment,
             enforced,
@@ -287,7 +287,7 @@ impl Agent {
             lane.spawn(self.undying.clone().watch(self.shims.clone())),
             lane.spawn(self.accounts.clone().watch(self.senders.events.clone())),
             lane.spawn(self.needs.clone().watch(self.senders.events.clone())),
-            lane.spawn(self.door.clone().watch()),
+            lane.spawn(self.access.clone().watch()),
             lane.spawn(self.containers.clone().watch()),
         ];
         if let Some(kind) = namespace {
@@ -383,7 +383,7 @@ impl Directory {
 }
 
 /// What the machine has, and how jobs run on it.
-struct Machine {
+struct Equipment {
     name: String,
     hardware: Hardware,
     devices: Devices,
@@ -394,7 +394,7 @@ struct Machine {
     enforced: Enforced,
 }
 
-impl Machine {
+impl Equipment {
     /// `is_busy`: the cluster may not know the end of every job here.
     async fn look(options: &Options, identity: &Identity, is_busy: bool) -> Result<Self, Error> {
         let (name, note) = name_of(identity.membership.name(), options.name.as_deref(), &host_name(), is_busy);

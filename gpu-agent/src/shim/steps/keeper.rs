@@ -21,7 +21,7 @@ use super::ending::Ending;
 use super::session::{LAST_WORDS, SOON, Session};
 use super::{link, name_of, terminal};
 use crate::discovery::amd;
-use crate::shim::inside::Door;
+use crate::shim::inside::Container;
 use crate::shim::rank::{self, Answer, Ends, Failure, Starting};
 use crate::shim::reap::{Reaped, reap};
 use crate::shim::record::{Attached, Containment, Exit, Spec, User};
@@ -46,7 +46,7 @@ pub fn main(dir: &Path) -> io::Result<()> {
     let mut text = Vec::new();
     order.read_to_end(&mut text)?;
     let spec: Spec = serde_json::from_slice(&text)?;
-    let container = spec.inside.as_ref().map(|_| Door::lent()).transpose()?;
+    let container = spec.inside.as_ref().map(|_| Container::lent()).transpose()?;
     let _ = poll(&mut [PollFd::new(&caller, PollFlags::IN)], Some(&FIRST_WORDS));
     let call = link::hear::<ToStep>(&caller)?.and_then(|first| first.call).unwrap_or_default();
     let Some(step_call::What::Start(start)) = call.what else { return Ok(()) };
@@ -134,20 +134,20 @@ impl Step {
         mask.add(Signal::SIGTERM);
         mask.thread_block()?;
         let signals = SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-        let (number, door) = door(dir)?;
+        let (number, listener) = listen(dir)?;
         let (session, ends) = match start.terminal {
             Some(size) => {
                 let (ours, theirs) = terminal::open(spec.user.as_ref())?;
                 terminal::resize(&ours, size);
                 let ends = Ends { input: None, output: theirs, errors: None, is_terminal: true, files: None };
-                (Session::of_terminal(door, number, ours)?, ends)
+                (Session::of_terminal(listener, number, ours)?, ends)
             }
-            None => pipes(door, number, spec.user.as_ref())?,
+            None => pipes(listener, number, spec.user.as_ref())?,
         };
         Ok(Some(Self { spec, claim, signals, number, session, ends }))
     }
 
-    fn run(self, dir: &Path, caller: OwnedFd, container: Option<&Door>) -> io::Result<()> {
+    fn run(self, dir: &Path, caller: OwnedFd, container: Option<&Container>) -> io::Result<()> {
         let Self { spec, claim, signals, number, session, ends } = self;
         let mut session = session.with(caller);
         let mut ends_with_job = false;
@@ -167,22 +167,22 @@ impl Step {
 }
 
 /// The first number that no other step of the rank has, and a socket for callers that come back.
-fn door(dir: &Path) -> io::Result<(u32, OwnedFd)> {
+fn listen(dir: &Path) -> io::Result<(u32, OwnedFd)> {
     let mut step = 1;
     loop {
         match link::open(dir, &name_of(step)) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => step += 1,
-            door => return Ok((step, door?)),
+            listener => return Ok((step, listener?)),
         }
     }
 }
 
-fn pipes(door: OwnedFd, step: u32, user: Option<&User>) -> io::Result<(Session, Ends)> {
+fn pipes(listener: OwnedFd, step: u32, user: Option<&User>) -> io::Result<(Session, Ends)> {
     let ((output, to_output), (errors, to_errors)) = (output::pipe(user)?, output::pipe(user)?);
     let (input, to_input) = pipe_with(PipeFlags::CLOEXEC)?;
     fcntl_setfl(&to_input, OFlags::NONBLOCK)?;
     let ends = Ends { input: Some(input), output: to_output, errors: Some(to_errors), is_terminal: false, files: None };
-    Ok((Session::of_pipes(door, step, [output, errors], to_input), ends))
+    Ok((Session::of_pipes(listener, step, [output, errors], to_input), ends))
 }
 
 /// Whether the rank's shim has told this process to end its step. Other signals only wake it.

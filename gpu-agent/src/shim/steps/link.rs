@@ -22,11 +22,11 @@ const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
 /// A socket of this name, for callers with this process's user alone.
 pub fn open(dir: &Path, name: &str) -> io::Result<OwnedFd> {
-    let door = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
-    bind(&door, &address(&File::open(dir)?, name)?)?;
+    let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
+    bind(&listener, &address(&File::open(dir)?, name)?)?;
     fs::set_permissions(dir.join(name), Permissions::from_mode(0o600))?;
-    listen(&door, WAITING)?;
-    Ok(door)
+    listen(&listener, WAITING)?;
+    Ok(listener)
 }
 
 /// A way to the process that has opened this socket.
@@ -42,8 +42,8 @@ fn address(dir: &File, name: &str) -> io::Result<SocketAddrUnix> {
 }
 
 /// The next caller that waits.
-pub fn let_in(door: &OwnedFd) -> Option<OwnedFd> {
-    accept_with(door, FLAGS).ok()
+pub fn let_in(listener: &OwnedFd) -> Option<OwnedFd> {
+    accept_with(listener, FLAGS).ok()
 }
 
 /// False = the other end takes no more for now.
@@ -77,11 +77,11 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("d".repeat(150));
         fs::create_dir(&dir).unwrap();
-        assert_eq!(reach(&dir, "door").unwrap_err().kind(), io::ErrorKind::NotFound);
-        let door = open(&dir, "door").unwrap();
-        assert!(let_in(&door).is_none());
-        let near = reach(&dir, "door").unwrap();
-        let far = let_in(&door).unwrap();
+        assert_eq!(reach(&dir, "listener").unwrap_err().kind(), io::ErrorKind::NotFound);
+        let listener = open(&dir, "listener").unwrap();
+        assert!(let_in(&listener).is_none());
+        let near = reach(&dir, "listener").unwrap();
+        let far = let_in(&listener).unwrap();
         assert!(hear::<ToStep>(&far).unwrap().is_none());
         let large = ToStep { input: vec![7; PACKET - 100].into(), ..Default::default() };
         let small = ToStep { seen: 3, ..Default::default() };
@@ -90,8 +90,8 @@ mod tests {
         assert_eq!(hear(&far).unwrap(), Some(small));
         let piece = FromStep { output: vec![7; 32 << 10].into(), ..Default::default() };
         while tell(&far, &piece).unwrap() {}
-        drop((far, door));
+        drop((far, listener));
         while hear::<FromStep>(&near).is_ok() {}
-        assert_eq!(reach(&dir, "door").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(reach(&dir, "listener").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     }
 }

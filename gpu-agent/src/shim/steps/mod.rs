@@ -21,13 +21,13 @@ use nix::unistd::Pid;
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::contain::{ATTEMPT_DIR, descendants};
-use super::inside::Door;
+use super::inside::Container;
 use super::record::Spec;
 
 /// Argument of a keeper, before the rank's directory.
 pub const STEP: &str = "--step";
 /// The socket at which the agent asks for steps.
-pub const DOOR: &str = "steps";
+pub const SOCKET: &str = "steps";
 /// Most steps of a rank at a time.
 const MOST: usize = 1_000;
 
@@ -39,17 +39,17 @@ pub fn name_of(step: u32) -> String {
 /// The steps of one rank.
 pub struct Steps {
     /// `None` = this file system has no sockets.
-    door: Option<OwnedFd>,
+    listener: Option<OwnedFd>,
     keepers: BTreeSet<i32>,
 }
 
 impl Steps {
     pub fn open(dir: &Path) -> Self {
-        Self { door: link::open(dir, DOOR).ok(), keepers: BTreeSet::new() }
+        Self { listener: link::open(dir, SOCKET).ok(), keepers: BTreeSet::new() }
     }
 
-    pub fn door(&self) -> Option<&OwnedFd> {
-        self.door.as_ref()
+    pub fn listener(&self) -> Option<&OwnedFd> {
+        self.listener.as_ref()
     }
 
     /// Makes a keeper for each step that is asked for. `container`: the way into that of the rank; `late`: what the rank's
@@ -58,10 +58,10 @@ impl Steps {
         &mut self,
         dir: &Path,
         spec: &Spec,
-        container: Option<&Door>,
+        container: Option<&Container>,
         late: impl Fn() -> Vec<(String, String)>,
     ) {
-        while let Some(caller) = self.door.as_ref().and_then(link::let_in) {
+        while let Some(caller) = self.listener.as_ref().and_then(link::let_in) {
             let kept = match self.keepers.len() < MOST {
                 true => caller.try_clone().and_then(|caller| keep(dir, spec, (container, late()), caller)),
                 false => Err(io::Error::other(format!("{MOST} steps run beside this process, which is the most"))),
@@ -100,7 +100,7 @@ impl Steps {
 fn keep(
     dir: &Path,
     spec: &Spec,
-    (container, late): (Option<&Door>, Vec<(String, String)>),
+    (container, late): (Option<&Container>, Vec<(String, String)>),
     caller: OwnedFd,
 ) -> io::Result<i32> {
     let env = spec.env.iter().cloned().chain(late).collect();

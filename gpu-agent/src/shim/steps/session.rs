@@ -63,7 +63,7 @@ impl Caller {
 
 pub struct Session {
     /// Where callers come back.
-    door: OwnedFd,
+    listener: OwnedFd,
     /// The step's number; 0 = the terminal of the rank itself.
     step: u32,
     caller: Option<Caller>,
@@ -90,19 +90,19 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn of_terminal(door: OwnedFd, step: u32, terminal: OwnedFd) -> io::Result<Self> {
+    pub fn of_terminal(listener: OwnedFd, step: u32, terminal: OwnedFd) -> io::Result<Self> {
         let sources = vec![Source { from: terminal.try_clone()?, is_errors: false }];
-        Ok(Self { is_terminal: true, ..Self::new(door, step, sources, terminal) })
+        Ok(Self { is_terminal: true, ..Self::new(listener, step, sources, terminal) })
     }
 
-    pub fn of_pipes(door: OwnedFd, step: u32, [output, errors]: [OwnedFd; 2], input: OwnedFd) -> Self {
+    pub fn of_pipes(listener: OwnedFd, step: u32, [output, errors]: [OwnedFd; 2], input: OwnedFd) -> Self {
         let sources = vec![Source { from: output, is_errors: false }, Source { from: errors, is_errors: true }];
-        Self::new(door, step, sources, input)
+        Self::new(listener, step, sources, input)
     }
 
-    fn new(door: OwnedFd, step: u32, sources: Vec<Source>, input: OwnedFd) -> Self {
+    fn new(listener: OwnedFd, step: u32, sources: Vec<Source>, input: OwnedFd) -> Self {
         Self {
-            door,
+            listener,
             step,
             caller: None,
             alone_since: Some(Instant::now()),
@@ -133,7 +133,7 @@ impl Session {
     pub fn turn(&mut self, others: &[BorrowedFd<'_>], within: Duration) -> bool {
         let mut fds: Vec<PollFd<'_>> =
             others.iter().map(|other| PollFd::from_borrowed_fd(*other, PollFlags::IN)).collect();
-        fds.push(PollFd::new(&self.door, PollFlags::IN));
+        fds.push(PollFd::new(&self.listener, PollFlags::IN));
         if let Some(caller) = &self.caller {
             let more = if caller.is_full { PollFlags::OUT } else { PollFlags::empty() };
             fds.push(PollFd::new(&caller.link, PollFlags::IN | more));
@@ -191,7 +191,7 @@ impl Session {
 
     /// The newest caller takes the place of the one before.
     fn let_in(&mut self) {
-        while let Some(link) = link::let_in(&self.door) {
+        while let Some(link) = link::let_in(&self.listener) {
             if let Some(former) = self.caller.replace(Caller::new(link)) {
                 let _ = link::tell(&former.link, &FromStep { taken_over: true, ..Default::default() });
             }

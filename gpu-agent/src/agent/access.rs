@@ -16,14 +16,14 @@ const ANSWERS: Duration = Duration::from_secs(5);
 
 /// Clones share what was found.
 #[derive(Clone)]
-pub struct Door {
+pub struct Access {
     /// `None` = jobs run as the agent's user, or each as its own.
     user: Option<User>,
     attempts: PathBuf,
     closed: Arc<Mutex<Option<String>>>,
 }
 
-impl Door {
+impl Access {
     /// `attempts`: the directory of all attempts.
     pub fn to(attempts: &Path, accounts: &Accounts) -> Self {
         Self { user: accounts.of_all().cloned(), attempts: attempts.to_owned(), closed: Arc::default() }

@@ -21,7 +21,7 @@ use crate::{dashboard, routes};
 /// of a job.
 const WAITING: usize = 1_000;
 
-/// What the door asks its replica.
+/// What the HTTP API asks its replica.
 pub trait Host: Send + Sync + 'static {
     /// `host:port`, at which clients reach the replica.
     fn address(&self) -> String;
@@ -40,28 +40,28 @@ pub trait Host: Send + Sync + 'static {
 
 /// A layer's service in front of all gRPC services of a replica.
 #[derive(Clone)]
-pub struct Door<S> {
+pub struct Http<S> {
     inner: S,
-    house: House,
+    common: Common,
 }
 
 /// What all requests share.
 #[derive(Clone)]
-pub(crate) struct House {
+pub(crate) struct Common {
     pub(crate) host: Arc<dyn Host>,
     pub(crate) waiting: Arc<Semaphore>,
     pub(crate) pages: Arc<dashboard::Kept>,
 }
 
-impl House {
+impl Common {
     pub(crate) fn new(host: Arc<dyn Host>) -> Self {
         Self { host, waiting: Arc::new(Semaphore::new(WAITING)), pages: Arc::default() }
     }
 }
 
-impl<S> Door<S> {
+impl<S> Http<S> {
     pub fn new(inner: S, host: Arc<dyn Host>) -> Self {
-        Self { inner, house: House::new(host) }
+        Self { inner, common: Common::new(host) }
     }
 }
 
@@ -69,7 +69,7 @@ fn is_grpc(headers: &HeaderMap) -> bool {
     headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
-impl<S> Service<Request<Body>> for Door<S>
+impl<S> Service<Request<Body>> for Http<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
     S::Future: Send + 'static,
@@ -86,7 +86,7 @@ where
         if is_grpc(request.headers()) {
             return Either::Left(self.inner.call(request));
         }
-        let (inside, house) = (BoxCloneSyncService::new(self.inner.clone()), self.house.clone());
-        Either::Right(async move { Ok(routes::respond(inside, house, request).await) }.boxed())
+        let (inside, common) = (BoxCloneSyncService::new(self.inner.clone()), self.common.clone());
+        Either::Right(async move { Ok(routes::respond(inside, common, request).await) }.boxed())
     }
 }
