@@ -36,6 +36,23 @@ tests:
       - { eval_time: 3m, alertname: AresMachinesSilent }
       - { eval_time: 20m, alertname: AresGpusSick }
       - { eval_time: 20m, alertname: AresJobsNotStarted }
+  - name: the leader is the last replica
+    interval: 1m
+    input_series:
+      - series: up{job="ares", instance="r1"}
+        values: 1x10 0x10
+      - series: ares_raft_is_leader{job="ares", instance="r1"}
+        values: 1x10 stale
+      - series: ares_raft_quorum_silent_seconds{job="ares", instance="r1"}
+        values: 0x3 60+60x6 stale
+    alert_rule_test:
+      - { eval_time: 3m, alertname: AresNoLeader }
+      - eval_time: 7m
+        alertname: AresNoLeader
+        exp_alerts: &no_leader
+          - exp_labels: { severity: critical, job: ares }
+            exp_annotations: { summary: "No replica leads, so no job can be submitted or started." }
+      - { eval_time: 18m, alertname: AresNoLeader, exp_alerts: *no_leader }
   - name: a cluster in trouble
     interval: 1m
     input_series:

@@ -10,7 +10,10 @@ groups:
         annotations:
           summary: The replica at {{ $labels.instance }} does not answer.
       - alert: AresNoLeader
-        expr: sum by (job) (ares_raft_is_leader) < 1
+        # A leader that has lost its majority does not know that it is over, and replicas that are down tell nothing.
+        expr: >-
+          count by (job) (up{job="ares"})
+          unless on (job) (ares_raft_is_leader == 1 unless on (instance) ares_raft_quorum_silent_seconds > 30)
         for: 1m
         labels:
           severity: critical
