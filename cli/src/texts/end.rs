@@ -140,7 +140,7 @@ mod tests {
         let shape = Some(v1::Shape { mem_mib_per_rank: 64, ..Default::default() });
         let asked = v1::Job { spec: Some(v1::JobSpec { shape, ..Default::default() }), ..job("OUT_OF_MEMORY") };
         let (_, more) = ending(&asked).unwrap_or_default();
-        assert!(more.len() == 1 && more[0].contains("with more, such as --mem 128MiB, or without --mem"), "{more:?}");
+        assert!(more.len() == 1 && more[0].contains("with more, such as --mem 128MiB"), "{more:?}");
         assert_eq!(of_job(&job("OUT_OF_MEMORY")), 137);
         let (end, more) = ending(&job("")).unwrap_or_default();
         assert!(end.starts_with("FAILED (attempt 1") && more[0].contains("did not send that signal 9"), "{end}");

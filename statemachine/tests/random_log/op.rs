@@ -179,7 +179,7 @@ pub fn ops() -> impl Strategy<Value = Vec<Op>> {
         8 => (any::<u8>(), proptest::collection::vec(any::<u8>(), 1..3), any::<u8>())
             .prop_map(|(pick, victims, node)| Op::Preempt { pick, victims, node }),
         1 => (any::<u8>(), any::<u8>()).prop_map(|(pick, twist)| Op::Checkpoint { pick, twist }),
-        4 => (0..3u8, 1..8u8, 0..100_000u32, any::<u8>())
+        8 => (0..3u8, 1..8u8, 0..100_000u32, any::<u8>())
             .prop_map(|(name, nodes, from_ms, what)| Op::Reserve { name, nodes, from_ms, what }),
         2 => (0..4u8, 0..5u8, 0..5u8).prop_map(|(name, role, what)| Op::Person { name, role, what }),
         2 => (0..4u8).prop_map(|count| Op::License { count }),
