@@ -33,8 +33,8 @@ const TOLD: Duration = Duration::from_secs(24 * 3_600);
 /// Things that are remembered, and those that a remark names.
 const KNOWN: usize = 100;
 const NAMED: usize = 3;
-/// For how long what a look has found counts for other attempts that need the same: a look costs as much as a short task.
-const SHARED: Duration = Duration::from_millis(200);
+/// For how long a look is kept for other attempts that need the same and were given before it: it costs as much as a short task.
+const SHARED: Duration = Duration::from_secs(1);
 
 /// Clones share what was missing.
 #[derive(Clone)]
@@ -90,11 +90,17 @@ impl Needs {
         }
     }
 
-    /// Why an attempt must not start here, since another machine has what this one lacks for it, or may have it.
-    pub async fn refusal(&self, body: &v1::JobBody, at: (u32, u64), client: &Client) -> Option<Lack> {
+    /// Why an attempt must not start here, since another machine has what this one lacks for it, or may have it. `given`: when
+    /// the agent got it.
+    pub async fn refusal(
+        &self,
+        body: &v1::JobBody,
+        (at, given): ((u32, u64), Instant),
+        client: &Client,
+    ) -> Option<Lack> {
         // That the user has no account here is told elsewhere.
         let user = self.user_of(body).await?;
-        let lack = self.look(user, body).await.err()?;
+        let lack = self.look(user, body, given).await.err()?;
         let (mounts, cwd) = (self.mounts.clone(), PathBuf::from(&body.cwd));
         if lack.what == directory(body)
             && let Some(point) = ask(ANSWERS, move || mounts.missing(&cwd)).await.found().flatten()
@@ -119,7 +125,7 @@ impl Needs {
     /// Whether this machine has all that the job needs, its user's account too.
     pub async fn has_all(&self, body: &v1::JobBody) -> bool {
         match self.user_of(body).await {
-            Some(user) => self.look(user, body).await.is_ok(),
+            Some(user) => self.look(user, body, Instant::now()).await.is_ok(),
             None => false,
         }
     }
@@ -164,7 +170,7 @@ impl Needs {
             let mut is_news = false;
             for (what, missed) in all {
                 let lacks = match self.user_of(&missed.body).await {
-                    Some(user) => self.look(user, &missed.body).await.err(),
+                    Some(user) => self.look(user, &missed.body, Instant::now()).await.err(),
                     None => None,
                 };
                 if lacks.is_none_or(|lack| lack.what != what) {
@@ -189,16 +195,16 @@ impl Needs {
     }
 
     /// Looks with the rights of the job's user. An error is the first thing that is missing.
-    async fn look(&self, user: Option<User>, body: &v1::JobBody) -> Result<(), Lack> {
-        let look = self.shared((user.clone(), v1::JobBody { job_id: 0, ..sought(body) }));
+    async fn look(&self, user: Option<User>, body: &v1::JobBody, since: Instant) -> Result<(), Lack> {
+        let look = self.shared((user.clone(), v1::JobBody { job_id: 0, ..sought(body) }), since);
         look.found.get_or_init(|| self.look_anew(user, body)).await.clone()
     }
 
-    /// A recent look for the same that has missed nothing, or else a new one.
-    fn shared(&self, asked: (Option<User>, v1::JobBody)) -> Arc<Look> {
+    /// A look for the same that has begun since then, or else a new one.
+    fn shared(&self, asked: (Option<User>, v1::JobBody), since: Instant) -> Arc<Look> {
         let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        recent.retain(|look| look.began.elapsed() < SHARED && !matches!(look.found.get(), Some(Err(_))));
-        if let Some(look) = recent.iter().find(|look| look.asked == asked) {
+        recent.retain(|look| look.began.elapsed() < SHARED);
+        if let Some(look) = recent.iter().find(|look| look.began >= since && look.asked == asked) {
             return look.clone();
         }
         let look = Arc::new(Look { began: Instant::now(), asked, found: OnceCell::new() });

@@ -3,6 +3,7 @@
 //! machines [meet](crate::agent::meeting) first. Work follows the end of an attempt.
 
 use std::sync::mpsc as blocking;
+use std::time::Instant;
 
 use super::Agent;
 use crate::agent::core::{Event, Launch};
@@ -33,6 +34,7 @@ impl Agent {
     pub(super) fn launch(&mut self, set: (u32, u64), launches: Vec<Launch>) {
         let newest = launches.iter().map(|launch| launch.lease.token).max();
         self.max_token = self.max_token.max(newest.unwrap_or(0));
+        let given = Instant::now();
         for launch in launches {
             let (lease, body) = (&launch.lease, &launch.body);
             let waits = self.turnover.begins(lease.token, &body.user, &lease.gpu_uuids);
@@ -40,7 +42,7 @@ impl Agent {
             let (turnover, told) = (self.turnover.clone(), self.senders.held_up.clone());
             let (needs, client) = (self.needs.clone(), self.client.clone());
             self.lane.handle.spawn(async move {
-                let lacks = needs.refusal(&launch.body, at, &client).await;
+                let lacks = needs.refusal(&launch.body, (at, given), &client).await;
                 let refusal = match lacks {
                     Some(lack) => Some(Refusal::Lacks(lack)),
                     None if waits => {
