@@ -146,7 +146,7 @@ fn a_secure_cluster_shows_its_pages_to_its_people() {
         command
     };
     let own = crate::cluster::run(as_alice(&["submit", "--hold", "--", "echo", "her-secret"])).ok().out;
-    let (own, other) = (own.trim_end(), cluster.submit(&["--hold"], "his-secret"));
+    let (own, other) = (own.trim_end(), cluster.submit(&["--hold"], "echo his-secret"));
     // On the replica's machine the account counts. What all readers share has nothing private, though an admin asks first.
     let at = cluster.servers[0].as_str();
     cluster.until("the queue has the jobs", |_| ask(at, "GET /queue", &[], "").text().contains("Waiting 2"));

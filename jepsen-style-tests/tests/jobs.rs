@@ -54,7 +54,7 @@ fn the_leader_is_killed_during_the_digits_gang_which_ends_once_in_attempt_1() {
         cluster.find_leader(term, SOON).await.expect("another leads");
         let job = cluster.job_ended(id, Duration::from_secs(90)).await;
         let committed = job.result.expect("it has ended");
-        assert_eq!((committed.outcome.as_str(), committed.attempt), ("SUCCEEDED", 1));
+        assert_eq!((committed.outcome.as_str(), committed.attempt), ("SUCCEEDED", 1), "{:?}", job.attempts);
         assert_eq!(committed.token, running.token);
         let report: serde_json::Value =
             serde_json::from_str(&std::fs::read_to_string(&result).expect("rank 0 wrote it")).expect("JSON");
