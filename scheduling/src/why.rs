@@ -28,6 +28,7 @@ use crate::outlook::{Known, Look, STEPS, Start};
 use crate::owed::{Owed, is_owed};
 use crate::plan::is_kept;
 use crate::precedence;
+use crate::quota::never_with_any_type;
 use crate::reason::{Best, Reason, is_never, span};
 use crate::recall::recall;
 use crate::turnabout::turnabout;
@@ -98,7 +99,9 @@ pub fn why_after(
     let look = Look::at(state, cache, known, task, (STEPS, false));
     let reason = match (&look.placed, &look.reason) {
         (Some(_), _) => Arc::new(Reason::Soon),
-        (None, Some(reason)) => reason.clone(),
+        (None, Some(reason)) => {
+            never_with_any_type(state, job.tenant, &state.cut_of(&job.spec)).map_or_else(|| reason.clone(), Arc::new)
+        }
         // Its turn did not come within the steps.
         (None, None) => Arc::new(reason_with(state, cache, task, unheard)?),
     };
