@@ -100,3 +100,19 @@ fn curl_reaches_a_secure_cluster_by_both_versions_of_http() {
         assert_eq!((used, cluster.json(&["show", &id])["user"].as_str()), (version, Some("alice")));
     }
 }
+
+#[test]
+fn a_submission_that_can_not_do_what_it_means_is_refused_and_a_repeated_one_has_its_revision() {
+    let cluster = Cluster::start();
+    for (field, value) in [("array", "[]"), ("directory", "\"data\"")] {
+        let refusal = ask(&cluster, "POST /v1/jobs", &format!(r#"{{"command": ["true"], "{field}": {value}}}"#), 400);
+        assert!(refusal.contains(&format!(r#""field":"{field}""#)), "{refusal}");
+    }
+    let revision = |status| {
+        let answer = ask_with(&cluster, "POST /v1/jobs", "Idempotency-Key: k\r\n", r#"{"command": ["true"]}"#, status);
+        serde_json::from_str::<Value>(&answer).expect("JSON")["revision"].clone()
+    };
+    let first = revision(201);
+    cluster.submit(&["--hold"], "true");
+    assert_eq!(revision(200), first, "events from there on tell how the job ends");
+}

@@ -489,7 +489,11 @@ fn random_logs_reach_what_matters() {
     let (mut preempted, mut checkpoints, mut inside, mut sent_away) = (0, 0, 0, 0);
     let (mut together, mut chosen, mut torn, mut grown, mut cancelled) = (0, 0, 0, 0, 0);
     let (mut forgotten, mut acts) = ([0; 3], 0);
-    for _ in 0..480 {
+    for played in 0..4_000 {
+        // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
+        if played >= 480 && ![cancelled, together, grown, torn, chosen, inside, sent_away].contains(&0) {
+            break;
+        }
         let ops = ops().new_tree(&mut runner).expect("a list of operations").current();
         let (world, _) = play(&ops);
         for event in &world.state.events {

@@ -164,7 +164,13 @@ pub(crate) async fn submit(asked: &Asked) -> Result<Response<Body>, Problem> {
         let request = request.clone();
         async move { calls.jobs().submit_job(request).await }
     };
-    let reply = asked.calls.change(call).await.map_err(in_its_words)?;
+    let mut reply = asked.calls.change(call).await.map_err(in_its_words)?;
+    // A caller that lost the first answer follows its job from this revision, and the job may have ended by now.
+    if reply.replayed
+        && let Ok(job) = found(&asked.calls, reply.job_id).await
+    {
+        reply.revision = job.create_revision.clamp(1, reply.revision);
+    }
     // The job is submitted, even if this call fails.
     let why = if why { reason_of(&asked.calls, reply.job_id).await.ok() } else { None };
     let directory = request.job.and_then(|job| job.body).unwrap_or_default().cwd;

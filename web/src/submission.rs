@@ -113,6 +113,12 @@ impl Submission {
         let ms = |time: &str| time.parse::<jiff::Timestamp>().map_or(0, jiff::Timestamp::as_millisecond);
         let (kill_grace_ms, shape) = (self.grace_ms(), self.shape()?);
         let ranges = self.ranges()?;
+        if !self.directory.is_empty() && !self.directory.starts_with('/') {
+            return Err(Problem::of_field(
+                "directory",
+                format!("{:?}; it takes a path that begins with /", self.directory),
+            ));
+        }
         let array = (!ranges.is_empty()).then_some(v1::Array { ranges, throttle: self.array_limit });
         let retry = v1::Retry {
             max: self.retries.unwrap_or(RETRIES),
