@@ -1,6 +1,6 @@
 //! AMD's GPUs, as the kernel's driver shows them in /sys: no library is needed.
 //!
-//! KFD, the driver's part for computing, has a numbered directory below [`DEVICES`] for each GPU and each CPU socket:
+//! KFD, the driver's part for computing, has a numbered directory below `DEVICES` for each GPU and each CPU socket:
 //!
 //! | file | has lines of a word and a number |
 //! |---|---|

@@ -50,7 +50,7 @@ use record::Containment;
 
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
 pub const PROBE: &str = "--probe";
-/// Only argument of a process that [looks](crate::agent::look) for what a job needs, and runs no rank.
+/// Only argument of a process that looks for what a job needs (`agent::look`), and runs no rank.
 pub const LOOK: &str = "--look";
 /// Argument before all others: leases count only the time in which the machine is awake.
 pub const AWAKE: &str = "--awake";

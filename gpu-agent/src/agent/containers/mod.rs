@@ -1,4 +1,4 @@
-//! Containers of attempts. A program that is on this machine makes their file systems ([`program`]), which ranks enter by
+//! Containers of attempts. A program that is on this machine makes their file systems (`program`), which ranks enter by
 //! themselves ([`crate::shim::inside`]). Its calls may take long, so each has a thread of its own.
 
 pub(super) mod calls;
