@@ -484,16 +484,18 @@ fn any_bytes_that_decode_apply_without_a_panic() {
 #[test]
 fn random_logs_reach_what_matters() {
     use proptest::strategy::ValueTree;
+    const VERDICTS: &str = "SUCCEEDED FAILED TIMED_OUT CANCELLED LOST LAUNCH_FAILED_BY_NODE GPU_FAULT PREEMPTED";
+    const STATES: &str = "RUNNING RETRYING LOST PREEMPTED SUCCEEDED FAILED CANCELLED SKIPPED";
+    const CODES: &str = "GPU_TAKEN EPOCH_STALE TOKEN_STALE ALREADY_DECIDED REQUEST_MISMATCH IDENTITY_CONFLICT QUOTA \
+                         VICTIM_PROTECTED RESERVED RESERVATION_UNKNOWN RESERVATION_DENIED CONFLICT";
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let (mut verdicts, mut states, mut codes) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let (mut preempted, mut checkpoints, mut inside, mut sent_away) = (0, 0, 0, 0);
     let (mut together, mut chosen, mut torn, mut grown, mut cancelled) = (0, 0, 0, 0, 0);
     let (mut forgotten, mut acts) = ([0; 3], 0);
+    let mut missing: Vec<String> = Vec::new();
+    // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
     for played in 0..4_000 {
-        // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
-        if played >= 480 && ![cancelled, together, grown, torn, chosen, inside, sent_away].contains(&0) {
-            break;
-        }
         let ops = ops().new_tree(&mut runner).expect("a list of operations").current();
         let (world, _) = play(&ops);
         for event in &world.state.events {
@@ -548,30 +550,29 @@ fn random_logs_reach_what_matters() {
                 }
             }
         }
+        let counts = [
+            ("a cancel of some tasks of an array", cancelled),
+            ("a gang in the rack that it requires", together),
+            ("more GPUs than the least that a job takes", grown),
+            ("a job cut over several machines", torn),
+            ("machines that a job chose", chosen),
+            ("a start in a reservation", inside),
+            ("a task sent away by a reservation", sent_away),
+            ("a forgotten GPU type", forgotten[0]),
+            ("a forgotten tenant", forgotten[1]),
+            ("a forgotten machine", forgotten[2]),
+            ("room made", preempted),
+            ("four checkpoints", checkpoints / 4),
+            ("a hundred audit records", usize::from(acts > 100)),
+        ];
+        missing = counts.iter().filter(|(_, count)| *count == 0).map(|(what, _)| (*what).to_owned()).collect();
+        for (kind, due, seen) in [("verdict", VERDICTS, &verdicts), ("state", STATES, &states), ("code", CODES, &codes)]
+        {
+            missing.extend(due.split(' ').filter(|name| !seen.contains(name)).map(|name| format!("{kind} {name}")));
+        }
+        if missing.is_empty() {
+            return println!("all was reached by log {played}");
+        }
     }
-    assert!(cancelled > 0, "some tasks of an array were cancelled {cancelled} times");
-    assert!(acts > 100, "the audit logs have {acts} records");
-    assert!(together > 0, "{together} gangs were granted machines in the rack that they require");
-    assert!(grown > 0, "{grown} have more GPUs than the least that they take");
-    assert!(torn > 0, "{torn} that leave their machines open were cut over several");
-    assert!(chosen > 0, "{chosen} were granted machines that they chose");
-    assert!(inside > 0 && sent_away > 0, "{inside} started in a reservation, {sent_away} were sent away by one");
-    println!("{verdicts:?} {states:?} {codes:?} {forgotten:?} {preempted} {cancelled}");
-    assert!(forgotten.iter().all(|count| *count > 0), "forgotten GPU types, tenants and machines: {forgotten:?}");
-    assert!(preempted > 0 && checkpoints > 3, "room was made {preempted} times, {checkpoints} have a checkpoint");
-    for verdict in
-        ["SUCCEEDED", "FAILED", "TIMED_OUT", "CANCELLED", "LOST", "LAUNCH_FAILED_BY_NODE", "GPU_FAULT", "PREEMPTED"]
-    {
-        assert!(verdicts.contains(verdict), "no lease was decided {verdict}: {verdicts:?}");
-    }
-    for state in ["RUNNING", "RETRYING", "LOST", "PREEMPTED", "SUCCEEDED", "FAILED", "CANCELLED", "SKIPPED"] {
-        assert!(states.contains(state), "no task was {state}: {states:?}");
-    }
-    for code in
-        "GPU_TAKEN EPOCH_STALE TOKEN_STALE ALREADY_DECIDED REQUEST_MISMATCH IDENTITY_CONFLICT QUOTA VICTIM_PROTECTED \
-         RESERVED RESERVATION_UNKNOWN RESERVATION_DENIED CONFLICT"
-            .split(' ')
-    {
-        assert!(codes.contains(code), "no command was refused as {code}: {codes:?}");
-    }
+    panic!("no log reached {missing:?}");
 }
