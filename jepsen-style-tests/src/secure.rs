@@ -75,6 +75,8 @@ struct Call {
     began: Instant,
     ended: Instant,
     refusal: String,
+    /// A try went to a leader that died, so a refusal of the next one does not tell the outcome.
+    unknown: bool,
 }
 
 /// A time in which her rights were settled, and the answer that each call wholly within it must get.
@@ -89,8 +91,9 @@ async fn hold(client: &Client, job_id: u64) -> Call {
     let began = Instant::now();
     let held =
         client.hold_job(v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: OLGA.into() }).await;
+    let unknown = matches!(held, Err(proto::Error::Unknown(_)));
     let refusal = held.err().map(|error| if error.reason().is_empty() { said(error) } else { said(error.reason()) });
-    Call { began, ended: Instant::now(), refusal: refusal.unwrap_or_default() }
+    Call { began, ended: Instant::now(), refusal: refusal.unwrap_or_default(), unknown }
 }
 
 async fn set_role(admin: Client, role: &str) -> Result<(), String> {
@@ -138,7 +141,10 @@ pub async fn change_roles(cluster: &mut Cluster) -> Result<Struck, String> {
     calls.extend(callers.join_all().await.into_iter().flatten());
     cluster.cancel(job).await;
     for Settled { from, until, refusal } in times {
-        let mut within = calls.iter().filter(|call| from <= call.began && call.ended <= until);
+        let mut within = calls.iter().filter(|call| from <= call.began && call.ended <= until && !call.unknown);
+        if within.clone().next().is_none() {
+            return Err(format!("role_kept: no call of {OLGA} was answered while {refusal:?} was due"));
+        }
         if let Some(wrong) = within.find(|call| call.refusal != refusal) {
             return Err(format!("role_kept: {OLGA} was answered {:?} where {refusal:?} was due", wrong.refusal));
         }
