@@ -1,4 +1,4 @@
-//! Which account of this machine opened a connection. The kernel's lists of TCP sockets name the owner of the other end.
+//! Which account of this machine opened a connection. The kernel names the owner of the socket at the other end.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -7,8 +7,9 @@ use std::sync::OnceLock;
 use nix::unistd::{Uid, User};
 use tokio::net::TcpStream;
 
-use crate::{Account, is_near};
+use crate::{Account, is_near, sock_diag};
 
+/// All TCP sockets, for where [`sock_diag`] gives no answer.
 const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// Where a machine says from which uid on accounts are people's.
 const DEFINITIONS: &str = "/etc/login.defs";
@@ -22,11 +23,11 @@ pub async fn behind(stream: &TcpStream) -> Option<Account> {
     }
     let (theirs, ours) = (plain(stream.peer_addr().ok()?), plain(stream.local_addr().ok()?));
     let look = move || {
-        let owner = LISTS.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours))?;
-        named(owner)
+        let listed = || LISTS.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
+        named(sock_diag::owner(theirs, ours).or_else(listed)?)
     };
     let account = tokio::task::spawn_blocking(look).await.ok()?;
-    // A caller that broke the connection off may have left its port to another account before the list was read.
+    // A caller that broke the connection off may have left its port to another account before the kernel was asked.
     account.filter(|_| matches!(stream.take_error(), Ok(None)))
 }
 

@@ -9,6 +9,7 @@ pub mod accounts;
 mod authority;
 mod invitation;
 mod pass;
+mod sock_diag;
 mod stream;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,87 @@
+//! Asks the kernel for the owner of one TCP socket, as sock_diag(7) describes. That takes microseconds, where reading
+//! `/proc/net/tcp` takes 5 ms on an idle machine and 70 ms beside the connections of 10,000 agents.
+
+use std::net::{IpAddr, SocketAddr};
+
+use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
+const IPPROTO_TCP: u8 = 6;
+const ESTABLISHED: u8 = 1;
+/// Bytes of `nlmsghdr`, and of `inet_diag_req_v2` behind it.
+const HEADER: usize = 16;
+const REQUEST: usize = 56;
+/// Where `inet_diag_msg` has these.
+const STATE: usize = 1;
+const UID: usize = 64;
+const INODE: usize = 68;
+
+/// The user id of the established socket with these ends, which a process holds. `None` also where the kernel lacks
+/// `tcp_diag`, or a sandbox forbids the question.
+pub fn owner(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+    let (family, kind) = (AddressFamily::NETLINK, SocketType::DGRAM);
+    let kernel = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG)).ok()?;
+    rustix::net::send(&kernel, &question(local, remote), SendFlags::empty()).ok()?;
+    // The kernel has answered when `send` returns. Other accounts may not write to sockets of this kind.
+    let mut answer = [0; 1_024];
+    let (length, _) = rustix::net::recv(&kernel, &mut answer[..], RecvFlags::DONTWAIT).ok()?;
+    let (header, socket) = answer[..length].split_at_checked(HEADER)?;
+    let word = |at: usize| Some(u32::from_ne_bytes(*socket.get(at..)?.first_chunk()?));
+    // Without a connection of these ends the kernel describes a socket that listens at `local`.
+    let is_held =
+        header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && *socket.get(STATE)? == ESTABLISHED && word(INODE)? != 0;
+    word(UID).filter(|_| is_held)
+}
+
+fn question(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
+    let family = if local.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+    let (any_state, any_interface, any_cookie) = ([0xff; 4], [0; 4], [0xff; 8]);
+    [
+        &((HEADER + REQUEST) as u32).to_ne_bytes()[..],
+        &SOCK_DIAG_BY_FAMILY.to_ne_bytes(),
+        &NLM_F_REQUEST.to_ne_bytes(),
+        &[0; 8],
+        &[family.as_raw() as u8, IPPROTO_TCP, 0, 0],
+        &any_state,
+        &local.port().to_be_bytes(),
+        &remote.port().to_be_bytes(),
+        &padded(local.ip()),
+        &padded(remote.ip()),
+        &any_interface,
+        &any_cookie,
+    ]
+    .concat()
+}
+
+fn padded(ip: IpAddr) -> [u8; 16] {
+    match ip {
+        IpAddr::V4(v4) => (u128::from(v4.to_bits()) << 96).to_be_bytes(),
+        IpAddr::V6(v6) => v6.octets(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, TcpStream};
+
+    use super::*;
+
+    #[test]
+    fn only_an_open_connection_has_an_owner() {
+        for at in ["127.0.0.1:0", "[::1]:0"] {
+            let Ok(listener) = TcpListener::bind(at) else { continue };
+            let here = listener.local_addr().expect("bound");
+            let caller = TcpStream::connect(here).expect("it listens");
+            let there = caller.local_addr().expect("connected");
+            let Some(uid) = owner(there, here) else {
+                return eprintln!("SKIPPED: this kernel does not answer sock_diag for TCP");
+            };
+            assert_eq!(uid, rustix::process::geteuid().as_raw(), "{at}");
+            assert_eq!(owner(here, there), None, "{at}: not accepted yet");
+            assert_eq!(owner(here, here), None, "{at}: only a listener has this port");
+            drop(caller);
+            assert_eq!(owner(there, here), None, "{at}: closed");
+        }
+    }
+}
