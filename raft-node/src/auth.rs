@@ -1,11 +1,12 @@
 //! Checks every call before a service sees it: the call's rule (`proto::rpc`) says what its caller must prove. In a secure
 //! cluster `people` judges the calls of clients and agents.
 
-use std::future::{Ready, ready};
+use std::future::ready;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use futures::future::Either;
+use futures::future::{BoxFuture, Either};
 use proto::client::{CLUSTER, JOIN_TOKEN};
 use proto::rpc::Caller;
 use proto::{Rpc, Secret, error, reason};
@@ -21,6 +22,9 @@ use crate::people::{self, Shown};
 use crate::raft::machine::{Applied, Shared};
 use crate::raft::pool::REPLICA;
 use crate::replica::Replica;
+
+/// How long a call waits for a newly elected leader to apply what its predecessor committed.
+const CATCHES_UP: Duration = Duration::from_secs(2);
 
 /// Checks the callers of one port. It is a layer in front of the port's services.
 #[derive(Clone)]
@@ -74,6 +78,13 @@ impl AuthLayer {
     ) -> Self {
         let replica = Some((me.to_string().into(), clients.into()));
         Self { replica, ..Self::of_clients(cluster, join_token, applied) }
+    }
+
+    /// This replica, if the call is judged by its state and that may lack a change of rights that was acknowledged.
+    fn maybe_behind(&self, request: &Request<Body>) -> Option<Replica> {
+        let replica = self.state.as_ref().filter(|replica| !replica.is_leader())?;
+        let caller = Rpc::at(request.uri().path())?.rule().caller;
+        (!matches!(caller, Caller::Anyone | Caller::Attempt)).then(|| replica.clone())
     }
 
     fn admit(&self, request: &mut Request<Body>) -> Result<(), Status> {
@@ -180,20 +191,40 @@ pub struct AuthService<S> {
 
 impl<S> Service<Request<Body>> for AuthService<S>
 where
-    S: Service<Request<Body>, Response = Response<Body>>,
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send,
+    S::Error: Send,
 {
     type Response = Response<Body>;
     type Error = S::Error;
-    type Future = Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, S::Error>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(replica) = self.auth.maybe_behind(&request) {
+            // The service that was polled is the one that is ready.
+            let fresh = self.clone();
+            let Self { mut inner, auth } = std::mem::replace(self, fresh);
+            return Either::Right(Box::pin(async move {
+                // A follower does not wait: it carries out no command.
+                let admitted = match tokio::time::timeout(CATCHES_UP, replica.proposer().ensure_leadership()).await {
+                    Ok(_) => auth.admit(&mut request),
+                    Err(_) => {
+                        Err(error::refusal(reason::NOT_LEADER, "this replica was elected, and does not lead yet"))
+                    }
+                };
+                match admitted {
+                    Ok(()) => inner.call(request).await,
+                    Err(refusal) => Ok(refusal.into_http()),
+                }
+            }));
+        }
         match self.auth.admit(&mut request) {
             Ok(()) => Either::Left(self.inner.call(request)),
-            Err(refusal) => Either::Right(ready(Ok(refusal.into_http()))),
+            Err(refusal) => Either::Right(Box::pin(ready(Ok(refusal.into_http())))),
         }
     }
 }

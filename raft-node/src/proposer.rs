@@ -235,7 +235,7 @@ impl Proposer {
     }
 
     /// Returns once this replica leads. A newly elected leader gets there by itself within a round trip.
-    async fn ensure_leadership(&self) -> Result<(), ProposeError> {
+    pub(crate) async fn ensure_leadership(&self) -> Result<(), ProposeError> {
         if self.leadership.borrow().is_some() {
             return Ok(());
         }
