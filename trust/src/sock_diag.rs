@@ -1,5 +1,5 @@
-//! Asks the kernel for the owner of one TCP socket, as sock_diag(7) describes. That takes microseconds, where reading
-//! `/proc/net/tcp` takes 5 ms on an idle machine and 70 ms beside the connections of 10,000 agents.
+//! Asks the kernel for the owner of one TCP socket, as sock_diag(7) describes. That takes microseconds, where the
+//! time to read `/proc/net/tcp` grows with all sockets of the machine.
 
 use std::net::{IpAddr, SocketAddr};
 
