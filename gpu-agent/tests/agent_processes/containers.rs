@@ -19,6 +19,7 @@ tests![
     an_image_that_there_is_not_is_told_from_a_fault_of_the_network,
     a_pull_is_told_and_ends_with_its_attempt,
     an_agent_ends_what_the_one_before_it_left,
+    a_container_ends_with_its_last_rank_when_no_agent_comes_back,
     a_step_is_in_the_container_of_its_rank,
     a_job_of_podman_keeps_its_user_its_limits_and_its_grace,
 ];
@@ -218,6 +219,41 @@ async fn an_agent_ends_what_the_one_before_it_left() {
     until("the job ended with its shim", || with_argument(&word).is_empty()).await;
     site.start(&leader.addr);
     until("its container is over", || stand.containers() == 0).await;
+}
+
+async fn a_container_ends_with_its_last_rank_when_no_agent_comes_back() {
+    let Some(stand) = Stand::new("a_container_ends_with_its_last_rank") else { return };
+    let leader = Leader::start().await;
+    let mut site = stand.site();
+    site.start(&leader.addr);
+    labelled(&leader).await;
+    let machine = leader.registered(1).await.machine.unwrap().machine_id;
+    let holders = |token: u64| with_argument(&format!("ares-{}-{token}", proto::hex::encode(&machine)));
+    let script = "echo up; until [ -e end$RANK ]; do sleep 0.02; done";
+    for (token, ranks) in [(919, 2), (920, 1)] {
+        leader.set_body(body(token, "r.example/any", script));
+        leader.grant("n1", DesiredLease { ranks, world_size: ranks, ..lease(token) }, &[]);
+        leader.started(token).await;
+        for rank in 0..ranks {
+            site.until_log(token, rank, |log| log.contains("up")).await;
+        }
+    }
+    site.kill_agent();
+    let end = |token: u64, rank: u32| {
+        fs::write(site.dir.path().join(format!("attempts/{token}/work/end{rank}")), "").unwrap()
+    };
+    let first = site.shim(919, 0);
+    end(919, 0);
+    until("the first rank has ended", || !first.is_alive()).await;
+    end(920, 0);
+    until("the holder of the job that is over has ended", || holders(920).is_empty()).await;
+    assert_eq!(holders(919).len(), 1, "one of its ranks runs");
+
+    // Nothing on the disk tells of the container any more.
+    let second = site.shim(919, 1);
+    fs::remove_dir_all(site.dir.path()).unwrap();
+    signal(second.number, "KILL");
+    until("the other holder has ended", || holders(919).is_empty()).await;
 }
 
 async fn a_step_is_in_the_container_of_its_rank() {
