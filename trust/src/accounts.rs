@@ -7,7 +7,8 @@ use std::sync::OnceLock;
 use nix::unistd::{Uid, User};
 use tokio::net::TcpStream;
 
-use crate::{Account, is_near, sock_diag};
+use crate::sock_diag::{self, Socket};
+use crate::{Account, is_near};
 
 /// All TCP sockets, for where [`sock_diag`] gives no answer.
 const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
@@ -22,9 +23,10 @@ pub async fn behind(stream: &TcpStream) -> Option<Account> {
         return None;
     }
     let (theirs, ours) = (plain(stream.peer_addr().ok()?), plain(stream.local_addr().ok()?));
-    let look = move || {
-        let listed = || LISTS.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
-        named(sock_diag::owner(theirs, ours).or_else(listed)?)
+    let look = move || match sock_diag::socket(theirs, ours) {
+        Some(Socket::Of(uid)) => named(uid),
+        Some(Socket::Unowned) => None,
+        None => named(LISTS.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours))?),
     };
     let account = tokio::task::spawn_blocking(look).await.ok()?;
     // A caller that broke the connection off may have left its port to another account before the kernel was asked.

@@ -17,9 +17,17 @@ const STATE: usize = 1;
 const UID: usize = 64;
 const INODE: usize = 68;
 
-/// The user id of the established socket with these ends, which a process holds. `None` also where the kernel lacks
-/// `tcp_diag`, or a sandbox forbids the question.
-pub fn owner(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+/// What the kernel says of a socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Socket {
+    /// Established, and held by a process of this user id.
+    Of(u32),
+    /// Closed, not accepted yet, or only listening.
+    Unowned,
+}
+
+/// The socket with these ends. `None` also where the kernel lacks `tcp_diag`, or a sandbox forbids the question.
+pub fn socket(local: SocketAddr, remote: SocketAddr) -> Option<Socket> {
     let (family, kind) = (AddressFamily::NETLINK, SocketType::DGRAM);
     let kernel = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG)).ok()?;
     rustix::net::send(&kernel, &question(local, remote), SendFlags::empty()).ok()?;
@@ -29,9 +37,9 @@ pub fn owner(local: SocketAddr, remote: SocketAddr) -> Option<u32> {
     let (header, socket) = answer[..length].split_at_checked(HEADER)?;
     let word = |at: usize| Some(u32::from_ne_bytes(*socket.get(at..)?.first_chunk()?));
     // Without a connection of these ends the kernel describes a socket that listens at `local`.
-    let is_held =
-        header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes() && *socket.get(STATE)? == ESTABLISHED && word(INODE)? != 0;
-    word(UID).filter(|_| is_held)
+    let is_held = *socket.get(STATE)? == ESTABLISHED && word(INODE)? != 0;
+    let told = if is_held { Socket::Of(word(UID)?) } else { Socket::Unowned };
+    (header[4..6] == SOCK_DIAG_BY_FAMILY.to_ne_bytes()).then_some(told)
 }
 
 fn question(local: SocketAddr, remote: SocketAddr) -> Vec<u8> {
@@ -74,14 +82,14 @@ mod tests {
             let here = listener.local_addr().expect("bound");
             let caller = TcpStream::connect(here).expect("it listens");
             let there = caller.local_addr().expect("connected");
-            let Some(uid) = owner(there, here) else {
+            let Some(found) = socket(there, here) else {
                 return eprintln!("SKIPPED: this kernel does not answer sock_diag for TCP");
             };
-            assert_eq!(uid, rustix::process::geteuid().as_raw(), "{at}");
-            assert_eq!(owner(here, there), None, "{at}: not accepted yet");
-            assert_eq!(owner(here, here), None, "{at}: only a listener has this port");
+            assert_eq!(found, Socket::Of(rustix::process::geteuid().as_raw()), "{at}");
+            assert_eq!(socket(here, there), Some(Socket::Unowned), "{at}: not accepted yet");
+            assert_eq!(socket(here, here), Some(Socket::Unowned), "{at}: only a listener has this port");
             drop(caller);
-            assert_eq!(owner(there, here), None, "{at}: closed");
+            assert_eq!(socket(there, here), Some(Socket::Unowned), "{at}: closed");
         }
     }
 }
