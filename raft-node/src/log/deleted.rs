@@ -1,4 +1,4 @@
-//! Handles files of an open log that another program deletes or empties. A deleted file (by a cron job that clears
+//! Handles files of an open log that another program deletes, replaces or empties. A deleted file (by a cron job that clears
 //! `*.log`, or a cleaner of old files) still has all its data while it is open: it is written again under its name,
 //! since a restart needs it. The data of an emptied file (by `logrotate` with `copytruncate`) is lost: the replica
 //! makes a snapshot to replace it (`upkeep::outlive_emptied`).
@@ -15,12 +15,13 @@ use super::LogError;
 use super::frame::FILE_HEADER;
 use super::segment::{SegmentFile, sync_dir};
 
-/// Whether the name is gone. If that can't be determined, it counts as present.
-pub(super) fn is_gone(path: &Path) -> bool {
-    matches!(fs::symlink_metadata(path), Err(error) if error.kind() == io::ErrorKind::NotFound)
+/// Whether the open file has lost its name: it was deleted, or another file took its place, as `sed -i` and rsync make one. If
+/// that can't be determined, it counts as present.
+pub(super) fn is_gone(path: &Path, open: &File) -> bool {
+    leads_to(path, open).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |is_there| !is_there)
 }
 
-/// Whether the path still leads to the open directory: a file system may have been mounted over it, or taken away.
+/// Whether the path still leads to the open file or directory: a file system may have been mounted over it, or taken away.
 pub(crate) fn leads_to(path: &Path, open: &File) -> io::Result<bool> {
     let (own, there) = (open.metadata()?, fs::metadata(path)?);
     Ok((own.dev(), own.ino()) == (there.dev(), there.ino()))

@@ -80,11 +80,11 @@ impl VoteFiles {
         Ok(files)
     }
 
-    /// Whether another program deleted or emptied a copy.
+    /// Whether another program deleted, replaced or emptied a copy.
     pub(super) fn is_gone(&self) -> bool {
         self.copies
             .iter()
-            .any(|(path, file)| is_gone(path) || file.metadata().is_ok_and(|meta| meta.len() < LEN as u64))
+            .any(|(path, file)| is_gone(path, file) || file.metadata().is_ok_and(|meta| meta.len() < LEN as u64))
     }
 
     /// Saves the vote in both copies. `known`: the point up to which the log is certainly durable.

@@ -58,7 +58,7 @@ impl Witness {
     }
 
     pub(super) fn is_gone(&self) -> bool {
-        self.file.is_some() && is_gone(&self.path)
+        self.file.as_ref().is_some_and(|file| is_gone(&self.path, file))
     }
 
     pub(super) fn note(&self, known: Known) {

@@ -429,7 +429,7 @@ impl Writer {
         let base = Base { first: self.disk.first, last: self.disk.last };
         check_place(&self.lock, &self.dir)?;
         self.with_room(|it| {
-            let spare = it.spare.take().filter(|spare| !is_gone(&spare.path));
+            let spare = it.spare.take().filter(|spare| !is_gone(&spare.path, &spare.file));
             let created = Segment::create(&it.dir, number, it.disk.purged, base, spare);
             created.map_err(LogError::io("create a segment in", &it.dir))
         })

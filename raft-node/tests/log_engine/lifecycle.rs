@@ -265,6 +265,33 @@ fn what_another_program_deletes_is_written_again() {
     append(&log, records(200..210, 1, 100));
 }
 
+/// As `sed -i` does, also where it changes nothing.
+#[test]
+fn what_another_program_replaces_by_a_copy_is_written_again() {
+    let options = Options { look_every: Duration::from_millis(20), ..quiet() };
+    let dir = tempfile::tempdir().expect("a directory");
+    let log = open(dir.path(), &options);
+    append(&log, records(0..10, 1, 100));
+    save_vote(&log, 3);
+    let names = std::fs::read_dir(dir.path()).expect("there").flatten().map(|entry| entry.path());
+    let is_kept = |path: &PathBuf| path.ends_with("000000000001.log") || path.to_string_lossy().contains("/vote");
+    let kept: Vec<PathBuf> = names.filter(is_kept).collect();
+    assert_eq!(kept.len(), 3, "{kept:?}");
+    for path in &kept {
+        let edited = dir.path().join("sed");
+        std::fs::copy(path, &edited).expect("copied");
+        std::fs::rename(&edited, path).expect("renamed");
+    }
+    append(&log, records(10..20, 1, 100));
+    save_vote(&log, 4);
+    wait_until(|| {
+        let copied = copy(dir.path());
+        Log::open(copied.path(), options.clone()).is_ok_and(|again| {
+            all(&again.reader()) == records(0..20, 1, 100) && again.reader().vote().is_some_and(|vote| vote.term == 4)
+        })
+    });
+}
+
 /// As an operator who mounts a file system over the directory, or takes its disk away.
 #[test]
 fn nothing_is_written_where_another_directory_lies() {

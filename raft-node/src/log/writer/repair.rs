@@ -30,7 +30,9 @@ impl Writer {
 
     fn write_deleted_again(&mut self) -> Result<(), LogError> {
         let mut names = Vec::new();
-        for segment in self.closed.iter_mut().chain([&mut self.current]).filter(|it| is_gone(&it.file.path)) {
+        for segment in
+            self.closed.iter_mut().chain([&mut self.current]).filter(|it| is_gone(&it.file.path, &it.file.file))
+        {
             let again = match segment.file.write_again() {
                 Ok(again) => Arc::new(again),
                 // Tried again at the next look.
@@ -56,7 +58,7 @@ impl Writer {
         if !names.is_empty() {
             tracing::error!(
                 ?names,
-                "another program deleted files of this replica's log. They are written again; without them it could not start any more. \
+                "another program deleted or replaced files of this replica's log. They are written again; without them it could not start any more. \
                  Keep whatever clears old files (cron, tmpfiles.d, a disk cleaner) off its directory, on all replicas"
             );
         }
