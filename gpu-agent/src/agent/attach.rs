@@ -78,6 +78,7 @@ pub fn catch_up(
              what lost it is ended; the leader is told that more may run here"
         );
     }
+    fence.content.has_gaps = true;
     fence.content.floor = fence.content.floor.max(attempts.newest_removed());
     for token in unknown.into_iter().filter(|token| attempts.may_run(*token)) {
         // Without a readable record the attempt is left alone until it is known what became of it.

@@ -49,6 +49,17 @@ impl Mark {
     }
 }
 
+/// What a file notes of itself, so that a copy of its content is told from it.
+pub fn own_mark(file: &File) -> io::Result<String> {
+    Mark::of(file).map(Mark::text)
+}
+
+/// Whether this file has the content of another one, whose [`own_mark`] is `noted`. One without a mark counts as the original.
+pub fn is_copy(file: &File, noted: &str) -> io::Result<bool> {
+    let now = Mark::of(file)?;
+    Ok(Mark::parse(noted.split_whitespace()).is_some_and(|marked| now.is_copy_of(marked)))
+}
+
 /// A lock file is shorter than this.
 const MOST_BYTES: usize = 256;
 

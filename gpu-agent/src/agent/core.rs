@@ -421,7 +421,7 @@ impl Core {
                 let moved = self.keeper.acked(ack.heartbeat, &ack.tokens, now);
                 actions.extend(moved.into_iter().map(|(token, deadline)| Action::Extend { token, deadline }));
             }
-            Some(What::Desired(set)) => self.desired(set),
+            Some(What::Desired(set)) => self.desired(set, now),
             // While a registration is under way, the newer one may be this agent's own, with its answer still to come.
             Some(What::Reregister(why)) if why.superseded && self.registration == Registration::Done => {
                 self.over = true;
@@ -432,7 +432,7 @@ impl Core {
         }
     }
 
-    fn desired(&mut self, set: v1::Desired) {
+    fn desired(&mut self, set: v1::Desired, now: u64) {
         let newer = (set.incarnation, set.index) >= self.seen;
         let ours = set.epoch == self.epoch && set.cluster_id == self.cluster_id;
         if newer && ours && self.serves() {
@@ -440,6 +440,11 @@ impl Core {
             self.bodies.retain(|job, _| set.leases.iter().any(|lease| lease.job_id == *job));
             for lease in &set.leases {
                 self.learn(lease);
+                // This agent has forgotten a start of its own: the machine was set back to a snapshot with its memory.
+                if set.begun.contains(&lease.token) && self.is_to_start(lease) {
+                    self.finish(lease.token, Finished { at: now, ..Finished::default() });
+                    self.want_registration();
+                }
             }
             self.desired = Some(set.leases);
         }

@@ -28,7 +28,11 @@ fn ack(epoch: u64, heartbeat: u64, tokens: &[u64]) -> Event {
 }
 
 fn desired_of(generation: u32, epoch: u64, index: u64, leases: Vec<v1::DesiredLease>) -> Event {
-    message(What::Desired(v1::Desired { cluster_id: CLUSTER.into(), incarnation: generation, epoch, index, leases }))
+    message(What::Desired(set_of(generation, epoch, index, leases)))
+}
+
+fn set_of(generation: u32, epoch: u64, index: u64, leases: Vec<v1::DesiredLease>) -> v1::Desired {
+    v1::Desired { cluster_id: CLUSTER.into(), incarnation: generation, epoch, index, leases, begun: Vec::new() }
 }
 
 fn desired(index: u64, leases: Vec<v1::DesiredLease>) -> Event {
@@ -189,6 +193,20 @@ fn an_end_that_comes_before_its_launch_is_told_stands() {
     assert!(exited.released);
 }
 
+/// As after a virtual machine was set back to a snapshot with its memory.
+#[test]
+fn an_attempt_that_began_here_and_is_not_known_is_not_started_again() {
+    let begun = || message(What::Desired(v1::Desired { begun: vec![7], ..set_of(1, 1, 6, vec![lease(7)]) }));
+    assert_eq!(registers(&running(7).step(begun(), 1_200)), None);
+
+    let mut core = core();
+    let listing = registers(&core.step(begun(), 1_200)).unwrap();
+    assert!(listing.running.is_empty() && listing.dead.is_empty(), "its processes may live in another copy");
+    let mut actions = core.step(registered(2), 1_200);
+    actions.extend(core.step(Event::Bodies(vec![body(7)]), 1_200));
+    assert!(launches(&actions).is_empty() && registers(&actions).is_none(), "{actions:?}");
+}
+
 #[test]
 fn lower_desired_index_is_ignored() {
     let mut core = running(7);
@@ -211,7 +229,7 @@ fn the_fence_files_index_counts_after_a_restart() {
 fn a_set_of_another_epoch_or_cluster_is_ignored() {
     let mut core = running(7);
     assert_eq!(core.step(desired_of(1, 2, 9, vec![]), 1_200), vec![]);
-    let other = v1::Desired { cluster_id: "other".into(), incarnation: 1, epoch: 1, index: 9, leases: vec![] };
+    let other = v1::Desired { cluster_id: "other".into(), ..set_of(1, 1, 9, vec![]) };
     assert_eq!(core.step(message(What::Desired(other)), 1_200), vec![]);
 }
 

@@ -100,7 +100,7 @@ pub enum Event {
     },
     /// A user whose jobs were refused has an account here now. The next registration lets them come again.
     AccountFound,
-    /// What jobs lacked is here now, or may be. The next registration lets them come again.
+    /// What jobs lacked is here now, or may be; or the last job that no PID namespace held is gone. The next registration says so.
     Regained,
     /// Other machines reach this one at another address now, which the next registration tells.
     Moved,

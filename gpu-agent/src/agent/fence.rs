@@ -2,19 +2,21 @@
 //! disk before any process of an attempt starts; one write serves all starts of a reconcile.
 //!
 //! Format: a line `ares-fence VERSION CRC32`, then JSON. It is written whole and renamed into place, and the directory
-//! is synced.
+//! is synced. It notes its own inode, which each write changes: a copy that was put back, even over the file itself, is
+//! known by that.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
+use std::fs::{self, File};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use planted::{Bug, planted};
 use proto::v1::DesiredLease;
 use serde::{Deserialize, Serialize};
 
+use super::copied;
 use super::files::is_out_of_room;
-use crate::shim::record::replace;
+use crate::shim::record::{begin, settle};
 
 const FILE: &str = "fence";
 /// Reserved space for the fence file: removed when the disk is full, and made again once there is room.
@@ -60,6 +62,24 @@ pub struct Content {
     /// Highest token that each GPU has had.
     pub gpus: BTreeMap<String, u64>,
     pub live: BTreeMap<u64, Live>,
+    /// The file was found damaged, and the leader has not been told yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_gaps: bool,
+}
+
+/// The JSON of the file.
+#[derive(Serialize)]
+struct Written<'a> {
+    #[serde(flatten)]
+    content: &'a Content,
+    file: &'a str,
+}
+
+/// What the file notes of itself; empty in that of release 0.1.0.
+#[derive(Deserialize)]
+struct Noted {
+    #[serde(default)]
+    file: String,
 }
 
 impl Content {
@@ -107,7 +127,8 @@ pub enum Found {
     Intact,
     /// No file, in a directory that never had an agent.
     Fresh,
-    /// Damaged, missing, or older than the attempts here: unknown ones may run, and the leader is told so.
+    /// Damaged, missing, put back from a copy, or older than the attempts here: unknown ones may have run, and the leader is
+    /// told so.
     Damaged,
 }
 
@@ -133,7 +154,15 @@ impl Fence {
         let path = dir.join(FILE);
         let (content, found) = match fs::read(&path) {
             Ok(bytes) => match decode(&bytes) {
-                Ok(content) => (content, Found::Intact),
+                Ok((content, noted)) if copied::is_copy(&File::open(&path)?, &noted.file)? => {
+                    tracing::warn!(
+                        file = %path.display(),
+                        "the fence file was put back from a copy: the leader is told that more may have run here"
+                    );
+                    (content, Found::Damaged)
+                }
+                Ok((content, _)) if content.has_gaps => (content, Found::Damaged),
+                Ok((content, _)) => (content, Found::Intact),
                 Err(what) => {
                     let aside = dir.join(format!("{FILE}.damaged-{}", crate::clock::wall_ms()));
                     fs::rename(&path, &aside)?;
@@ -153,6 +182,7 @@ impl Fence {
         };
         let mut fence = Self { dir: dir.to_owned(), content };
         fence.content.boot = boot.to_owned();
+        fence.content.has_gaps = found == Found::Damaged;
         fence.save_if_room()?;
         Ok((fence, found))
     }
@@ -187,8 +217,12 @@ impl Fence {
 
     /// Writes the file, and syncs it and its directory. On a full disk it uses the reserved space.
     pub fn save(&self) -> io::Result<()> {
-        let bytes = encode(&self.content)?;
-        let write = || replace(&self.dir.join(FILE), &bytes, !planted(Bug::FenceNotSynced));
+        let path = self.dir.join(FILE);
+        let write = || {
+            let mut file = begin(&path)?;
+            file.write_all(&encode(&self.content, &copied::own_mark(&file)?)?)?;
+            settle(&path, &file, !planted(Bug::FenceNotSynced))
+        };
         match write() {
             Err(error) if is_out_of_room(&error) && fs::remove_file(self.dir.join(SPARE)).is_ok() => write(),
             other => other,
@@ -207,14 +241,14 @@ pub fn keep_spare(dir: &Path) {
     }
 }
 
-fn encode(content: &Content) -> io::Result<Vec<u8>> {
-    let json = serde_json::to_vec(content)?;
+fn encode(content: &Content, file: &str) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_vec(&Written { content, file })?;
     let mut bytes = format!("ares-fence {VERSION} {:08x}\n", crc32fast::hash(&json)).into_bytes();
     bytes.extend(json);
     Ok(bytes)
 }
 
-fn decode(bytes: &[u8]) -> Result<Content, String> {
+fn decode(bytes: &[u8]) -> Result<(Content, Noted), String> {
     let end = bytes.iter().position(|byte| *byte == b'\n').ok_or("no header line")?;
     let header = std::str::from_utf8(&bytes[..end]).map_err(|_| "the header is not text")?;
     let json = &bytes[end + 1..];
@@ -222,7 +256,8 @@ fn decode(bytes: &[u8]) -> Result<Content, String> {
     if header != wanted {
         return Err(format!("header {header:?}, but its content has {wanted:?}"));
     }
-    serde_json::from_slice(json).map_err(|error| error.to_string())
+    let read = || Ok((serde_json::from_slice(json)?, serde_json::from_slice(json)?));
+    read().map_err(|error: serde_json::Error| error.to_string())
 }
 
 #[cfg(test)]
@@ -293,7 +328,7 @@ mod tests {
         fn no_flipped_bit_is_taken_for_content(at in 0usize..4_096, bit in 0u8..8) {
             let mut content = Content { boot: "b".into(), max_token: 9, ..Content::default() };
             content.live.insert(9, live(&["g0", "g1"]));
-            let mut bytes = encode(&content).unwrap();
+            let mut bytes = encode(&content, "1 2").unwrap();
             let at = at % bytes.len();
             bytes[at] ^= 1 << bit;
             prop_assert!(decode(&bytes).is_err());

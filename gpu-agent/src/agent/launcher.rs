@@ -154,7 +154,8 @@ impl Launcher {
                     self.launch(set, launches);
                 }
                 Order::Forget(tokens) => {
-                    is_behind |= !tokens.is_empty();
+                    // This order first comes with the answer to a registration, which has told of the gaps.
+                    is_behind |= std::mem::take(&mut self.fence.content.has_gaps) || !tokens.is_empty();
                     self.forget(tokens);
                 }
                 Order::TellJobs(tell) => {

@@ -6,6 +6,7 @@ mod registering;
 mod start;
 mod turns;
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::{Arc, Mutex, mpsc as blocking};
 use std::time::Duration;
@@ -169,6 +170,8 @@ struct Agent {
     client: Client,
     facts: v1::MachineFacts,
     fence_new: bool,
+    /// Attempts of an earlier agent that no PID namespace holds, with the word for what does.
+    weakly_held: BTreeMap<u64, &'static str>,
     /// Highest token ever started here.
     max_token: u64,
     shims: Shims,
@@ -240,6 +243,8 @@ impl Agent {
                         Caller::new(&reply.cluster_id, self.options.join_token.expose()).map_err(Error::Refused)?;
                     self.client.introduce(caller);
                 }
+                // The fence file has all that starts from now on.
+                self.fence_new = false;
                 tracing::info!(node = reply.node_id, epoch = reply.epoch, name = %self.facts.name, "registered");
             }
             Event::Launched { token, ranks, .. } => {
@@ -325,6 +330,11 @@ impl Agent {
             Action::Limit { token, limit_ms } => self.shims.limit(token, limit_ms),
             Action::Report(items) => self.report(items),
             Action::Forget(tokens) => {
+                let had_any = !self.weakly_held.is_empty();
+                self.weakly_held.retain(|token, _| !tokens.contains(token));
+                if had_any && self.weakly_held.is_empty() {
+                    let _ = self.senders.events.send(Event::Regained);
+                }
                 self.turnover.forget(&tokens);
                 self.containers.forget(&tokens);
                 let _ = self.orders.send(Order::Forget(tokens));

@@ -1,15 +1,16 @@
 //! Jobs that run in another PID namespace than this agent, which was moved into a container or out of one while they ran.
+//! The same holds under another boot id, which some containers show: the agent would take the machine for rebooted.
 //! It could neither see nor end their processes, and the cluster would start the jobs again beside them.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::fs;
+use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::attempts::{Attempts, is_held};
 use super::fence::Live;
-use crate::shim::record::Pid;
+use crate::shim::record::{LOCK, Pid};
 
 /// How long a lock may be held after its shim was last seen: while the shim dies, or until a shared file system gives it
 /// back.
@@ -28,55 +29,73 @@ pub fn pid_namespace() -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Jobs {
     ids: Vec<u64>,
-    /// They run outside all containers.
-    is_outermost: bool,
+    place: Place,
+}
+
+/// Where an attempt began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Place {
+    /// Outside all containers.
+    Outermost,
+    Container,
+    /// Under another boot id.
+    OtherBoot,
 }
 
 impl fmt::Display for Jobs {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         let ids: Vec<String> = self.ids.iter().map(u64::to_string).collect();
-        let there = match self.is_outermost {
-            true => "with --pid=host, if it runs in a container",
-            false => "in the container in which they run",
+        let (apart, there) = match self.place {
+            Place::Outermost => ("outside this PID namespace", "with --pid=host, if it runs in a container"),
+            Place::Container => ("outside this PID namespace", "in the container in which they run"),
+            Place::OtherBoot => ("under another boot id", "on the host or in the container where they run"),
         };
         write!(
             to,
-            "jobs of this directory run outside this PID namespace, where the agent can't look after them ({}): start it {there}, or wait for \
-             their end",
+            "jobs of this directory run {apart}, where the agent can't look after them ({}): start it {there}, or wait for their end",
             ids.join(", ")
         )
     }
 }
 
-/// The live attempts whose shims hold their locks in another PID namespace. `None` = there are none, or none any more
+/// The live attempts whose shims hold their locks in another PID namespace, or under another boot id. `None` = there are none, or none any more
 /// within `patience`.
 pub async fn jobs(attempts: &Attempts, live: &BTreeMap<u64, Live>, boot: &str, patience: Duration) -> Option<Jobs> {
     let own = pid_namespace();
     let began = Instant::now();
-    let mut left: Vec<(u64, &Live, String)> = live
+    let mut left: Vec<(u64, &Live, Place)> = live
         .iter()
         .filter_map(|(token, live)| Some((*token, live, elsewhere(attempts, *token, boot, &own)?)))
         .collect();
     loop {
-        left.retain(|(token, live, _)| {
+        left.retain(|(token, live, place)| {
+            let runs = if *place == Place::OtherBoot { is_locked } else { is_unseen };
             let mut ranks = live.first_rank..live.first_rank + live.ranks;
-            ranks.any(|rank| is_unseen(&attempts.rank_dir(*token, rank)))
+            ranks.any(|rank| runs(&attempts.rank_dir(*token, rank)))
         });
-        let (_, _, namespace) = left.first()?;
+        let &(_, _, place) = left.first()?;
         if began.elapsed() >= patience {
-            let is_outermost = namespace == OUTERMOST;
-            return Some(Jobs { ids: left.iter().map(|(_, live, _)| live.job_id).collect(), is_outermost });
+            return Some(Jobs { ids: left.iter().map(|(_, live, _)| live.job_id).collect(), place });
         }
         tokio::time::sleep(LOOK).await;
     }
 }
 
-/// The PID namespace in which the attempt began, if it is not this agent's own. An attempt of an earlier release names none,
+/// Where the attempt began, if not in this agent's boot and PID namespace. An attempt of an earlier release names no namespace,
 /// and began outside of containers as a rule.
-fn elsewhere(attempts: &Attempts, token: u64, boot: &str, own: &str) -> Option<String> {
-    let kept = attempts.kept(token).ok().filter(|kept| kept.boot == boot && !own.is_empty())?;
-    let began = if kept.pid_namespace.is_empty() { OUTERMOST.to_owned() } else { kept.pid_namespace };
-    (began != own).then_some(began)
+fn elsewhere(attempts: &Attempts, token: u64, boot: &str, own: &str) -> Option<Place> {
+    let kept = attempts.kept(token).ok()?;
+    if kept.boot != boot {
+        return Some(Place::OtherBoot);
+    }
+    let began = if kept.pid_namespace.is_empty() { OUTERMOST } else { &kept.pid_namespace };
+    let place = if began == OUTERMOST { Place::Outermost } else { Place::Container };
+    (began != own && !own.is_empty()).then_some(place)
+}
+
+/// Whether the rank's lock is held for certain, as none is after a real boot.
+fn is_locked(rank_dir: &Path) -> bool {
+    File::open(rank_dir.join(LOCK)).is_ok() && is_held(rank_dir)
 }
 
 /// Whether a shim holds the rank's lock, and no process here is that shim.
@@ -106,11 +125,11 @@ mod tests {
         let live = BTreeMap::from([(7, Live::of(&lease))]);
         let look = async |boot: &str| jobs(&attempts, &live, boot, Duration::ZERO).await;
         let found = look("this boot").await.unwrap();
-        assert_eq!(found, Jobs { ids: vec![17], is_outermost: false });
+        assert_eq!(found, Jobs { ids: vec![17], place: Place::Container });
         assert!(found.to_string().contains("(17): start it in the container"), "{found}");
-        assert_eq!(look("the next boot").await, None);
         Pid::of_self(Path::new(PROC)).unwrap().write(&rank_dir).unwrap();
         assert_eq!(look("this boot").await, None, "its shim is seen");
+        assert_eq!(look("a container's").await, Some(Jobs { ids: vec![17], place: Place::OtherBoot }));
         fs::remove_file(rank_dir.join("pid")).unwrap();
         let dying = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -118,6 +137,7 @@ mod tests {
         });
         assert_eq!(jobs(&attempts, &live, "this boot", PATIENCE).await, None, "it had its time to end");
         dying.await.unwrap();
+        assert_eq!(look("the next boot").await, None);
     }
 
     #[test]
@@ -127,7 +147,7 @@ mod tests {
         let kept = Kept::of(&DesiredLease::default(), 0, true, "this boot", Containment::Weak);
         attempts.make(7, &kept, None).unwrap();
         let began = |own: &str| elsewhere(&attempts, 7, "this boot", own);
-        assert_eq!(began("pid:[1]").as_deref(), Some(OUTERMOST));
+        assert_eq!(began("pid:[1]"), Some(Place::Outermost));
         assert_eq!((began(OUTERMOST), began("")), (None, None));
     }
 }

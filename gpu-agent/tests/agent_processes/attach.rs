@@ -16,6 +16,7 @@ tests![
     an_agent_killed_and_restarted_attaches_again_and_nothing_runs_twice,
     an_agent_in_a_container_with_another_clock_keeps_its_jobs,
     an_agent_that_can_not_see_its_jobs_starts_after_their_end,
+    a_machine_promises_no_more_than_what_holds_its_oldest_job,
     an_end_while_the_agent_was_away_is_finished_at_the_next_registration,
     an_end_outlives_a_directory_that_was_put_back_from_a_copy,
     an_end_that_was_acknowledged_is_told_again_at_registrations,
@@ -32,6 +33,7 @@ tests![
     what_left_the_process_group_dies_with_its_shim,
     a_damaged_fence_file_is_told,
     a_fence_file_that_was_put_back_costs_no_running_job,
+    a_directory_that_was_overwritten_by_an_older_copy_is_told,
     a_job_that_lost_its_directory_is_never_started_beside_itself,
     a_superseded_agent_leaves_its_shims_alone,
     a_machine_whose_name_was_taken_gets_another_one_once_nothing_runs_there,
@@ -129,6 +131,26 @@ async fn an_agent_that_can_not_see_its_jobs_starts_after_their_end() {
     let registered = leader.registered(2).await;
     assert_eq!(registered.finished[0].exits[0].exit.as_ref().unwrap().code, 5);
     assert_eq!(lives(&site), 1);
+}
+
+async fn a_machine_promises_no_more_than_what_holds_its_oldest_job() {
+    let leader = Leader::start().await;
+    let mut site = Site::with("n1", &["root", "weak"]);
+    let go = site.dir.path().join("go");
+    run(&mut site, &leader, lease(133), &format!("while [ ! -e '{}' ]; do sleep 0.02; done", go.display())).await;
+    site.kill_agent();
+    let mut site = site.without("weak");
+    site.start(&leader.addr);
+    let kill = async |count| leader.registered(count).await.machine.unwrap().kill;
+    let mut other = Site::new("n2");
+    let with_job = kill(2).await;
+    other.start(&leader.addr);
+    if kill(3).await != "pidns" {
+        return eprintln!("SKIPPED: a_machine_promises_no_more: no PID namespace can be made here");
+    }
+    assert_eq!(with_job, "weak");
+    std::fs::write(go, "").unwrap();
+    assert_eq!(kill(4).await, "pidns");
 }
 
 async fn an_end_while_the_agent_was_away_is_finished_at_the_next_registration() {
@@ -420,6 +442,39 @@ async fn a_fence_file_that_was_put_back_costs_no_running_job() {
     std::fs::write(go, "").unwrap();
     assert_eq!(leader.exits(128).await[0].exit.as_ref().unwrap().code, 5);
     assert_eq!(lives(&site), 1);
+}
+
+/// Nothing is left of an attempt whose start the leader may not have heard of: it must not offer that lease again.
+async fn a_directory_that_was_overwritten_by_an_older_copy_is_told() {
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1");
+    site.start(&leader.addr);
+    leader.registered(1).await;
+    site.kill_agent();
+    let fence = site.dir.path().join("fence");
+    let before = std::fs::read(&fence).unwrap();
+    run(&mut site, &leader, lease(132), "exit 0").await;
+    let shim = site.shim(132, 0);
+    site.kill_agent();
+    until("the job's end", || !shim.is_alive()).await;
+    leader.change("n1", Vec::clear);
+    std::fs::write(&fence, &before).unwrap();
+    std::fs::remove_dir_all(site.dir.path().join("attempts/132")).unwrap();
+
+    // The first agent after that reaches no leader.
+    let deaf = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let _ = std::fs::remove_file(site.dir.path().join("replicas"));
+    site.start(&deaf.local_addr().unwrap().to_string());
+    let has_gaps = || std::fs::read_to_string(&fence).unwrap().contains("has_gaps");
+    until("the agent's look at its fence file", || std::fs::read(&fence).unwrap() != before).await;
+    site.kill_agent();
+    site.start(&leader.addr);
+    assert!(leader.registered(3).await.fence_new);
+
+    until("the fence file is whole again", || !has_gaps()).await;
+    site.kill_agent();
+    site.start(&leader.addr);
+    assert!(!leader.registered(4).await.fence_new);
 }
 
 /// As when the whole directory is put back from a copy: no file knows of the job, and its lease is still in the desired set.

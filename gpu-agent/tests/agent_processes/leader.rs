@@ -320,6 +320,7 @@ impl Leader {
         let set = {
             let state = self.state();
             v1::Desired {
+                begun: Vec::new(),
                 cluster_id: CLUSTER.into(),
                 incarnation: state.generation.max(1),
                 epoch: *epoch,

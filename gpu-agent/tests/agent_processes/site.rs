@@ -54,6 +54,12 @@ impl Site {
         self
     }
 
+    /// Its next agent lacks this word.
+    pub fn without(mut self, word: &str) -> Self {
+        self.extra.retain(|extra| extra != word);
+        self
+    }
+
     /// The agent of another version, where one is given.
     pub fn start_with(&mut self, binary: Option<&Path>, leader: &str) {
         let Some(binary) = binary else { return self.start(leader) };

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use gpu_agent::agent::core::{Action, Core, Event as Told, Launch, Listing};
-use gpu_agent::agent::fence::Live;
+use gpu_agent::agent::fence::{Content, Live};
 use gpu_agent::agent::health;
 use gpu_agent::agent::part::{Part, Rank};
 use gpu_agent::discovery::{Fault, HealthEvent, xid};
@@ -33,7 +33,6 @@ pub struct AgentProcess {
     /// The stream under way: replica and its name there.
     conn: Option<(usize, u64)>,
     sent_until: u64,
-    fence_new: bool,
     max_token: u64,
     tick_at: u64,
 }
@@ -47,10 +46,11 @@ impl World {
             return;
         }
         machine.life += 1;
-        let fence_new = std::mem::take(&mut machine.disk.fence_lost);
-        if fence_new {
-            machine.disk.fence = Default::default();
+        if std::mem::take(&mut machine.disk.fence_lost) {
+            machine.disk.fence = Content { has_gaps: true, ..Content::default() };
         }
+        machine.backup = machine.disk.clone();
+        let fence_new = machine.disk.fence.has_gaps;
         let (boot, now_ms) = (machine.boot, machine.clock.deadline_ms(now));
         let mut core = Core::new((machine.disk.fence.generation, machine.disk.fence.index));
         let mut tokens: Vec<u64> = machine.disk.attempts.keys().copied().collect();
@@ -100,15 +100,8 @@ impl World {
             core.adopt(token, part, deadline, settled, now_ms);
         }
         let max_token = machine.disk.fence.max_token;
-        machine.agent = Some(Box::new(AgentProcess {
-            core,
-            session: 0,
-            conn: None,
-            sent_until: 0,
-            fence_new,
-            max_token,
-            tick_at: u64::MAX,
-        }));
+        machine.agent =
+            Some(Box::new(AgentProcess { core, session: 0, conn: None, sent_until: 0, max_token, tick_at: u64::MAX }));
         for key in swept {
             self.rank_gone(agent, key);
         }
@@ -255,6 +248,7 @@ impl World {
                 self.agent_call(agent, Rpc::Report(v1::ReportRequest { node_id, epoch, items }));
             }
             Action::Forget(tokens) => {
+                machine.disk.fence.has_gaps = false;
                 for token in tokens {
                     machine.disk.fence.forget(token);
                 }
@@ -288,7 +282,7 @@ impl World {
         let request = v1::RegisterRequest {
             machine: Some(self.facts(agent)),
             max_token: process.max_token,
-            fence_new: process.fence_new,
+            fence_new: machine.disk.fence.has_gaps,
             running: listing.running,
             finished: listing.finished,
             dead: listing.dead,

@@ -147,6 +147,10 @@ pub enum Fault {
     LoseFence {
         agent: usize,
     },
+    /// Agent and shims are killed, and the agent's directory is put back as it was at its last start.
+    PutBack {
+        agent: usize,
+    },
     /// The driver says that a GPU fell off the bus.
     LoseGpu {
         agent: usize,
@@ -242,6 +246,7 @@ impl Fault {
             Fault::KillAll { .. } => "kill_all",
             Fault::Stubborn { .. } => "stubborn",
             Fault::LoseFence { .. } => "lose_fence",
+            Fault::PutBack { .. } => "put_back",
             Fault::LoseGpu { .. } => "lose_gpu",
             Fault::BadMachine { .. } => "bad_machine",
             Fault::WrongPlanner { .. } => "wrong_planner",
@@ -303,6 +308,7 @@ impl Fault {
             | Fault::WallLeap { .. }
             | Fault::KillShim { .. }
             | Fault::LoseFence { .. }
+            | Fault::PutBack { .. }
             | Fault::LoseGpu { .. } => 0,
         }
     }
@@ -357,10 +363,20 @@ pub const KINDS: &[&str] = &[
     "lose_key",
     "old_disk",
     "rotate",
+    "put_back",
 ];
 /// Kinds that came later: drawn apart, so that the other faults of a seed stay as they were.
-const LATER: &[&str] =
-    &["shutdown", "sick_gpu", "withhold_gpu", "troubled_gpu", "change_role", "lose_key", "old_disk", "rotate"];
+const LATER: &[&str] = &[
+    "shutdown",
+    "sick_gpu",
+    "withhold_gpu",
+    "troubled_gpu",
+    "change_role",
+    "lose_key",
+    "old_disk",
+    "rotate",
+    "put_back",
+];
 
 /// The seed's swarm: a random subset of the kinds, each with its own rate. At least five kinds and ten faults, if `only` names no
 /// fewer.
@@ -441,6 +457,7 @@ fn one(kind: &str, setup: &Setup, rng: &mut Rng) -> Fault {
             Fault::Stubborn { agent, by_ms, for_ms: long }
         }
         "lose_fence" => Fault::LoseFence { agent },
+        "put_back" => Fault::PutBack { agent },
         "lose_gpu" => Fault::LoseGpu { agent, slot: rng.below(8) },
         "bad_machine" => Fault::BadMachine { agent, for_ms: long },
         "wrong_planner" => Fault::WrongPlanner { for_ms: long },

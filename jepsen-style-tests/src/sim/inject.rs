@@ -174,6 +174,16 @@ impl World {
                 self.machines[agent].disk.fence_lost = true;
                 self.after(1_000_000, Event::StartAgent { agent });
             }
+            Fault::PutBack { agent } => {
+                if self.machines[agent].agent.is_none() || self.machines[agent].asleep_until > now {
+                    return false;
+                }
+                self.kill_agent_and_shims(agent);
+                let machine = &mut self.machines[agent];
+                machine.disk = machine.backup.clone();
+                machine.disk.fence.has_gaps = true;
+                self.after(1_000_000, Event::StartAgent { agent });
+            }
             Fault::LoseGpu { agent, slot } => {
                 let slot = slot as usize % self.setup.gpus;
                 let lost = self.took.get("lose_gpu").copied().unwrap_or(0);

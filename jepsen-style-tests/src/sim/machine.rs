@@ -113,6 +113,8 @@ pub struct SimMachine {
     pub life: u64,
     pub agent: Option<Box<AgentProcess>>,
     pub disk: Disk,
+    /// The disk as it was when an agent started last.
+    pub backup: Disk,
     pub shims: BTreeMap<Key, Shim>,
     /// Ranks whose shim died and left processes behind, on a machine where nothing else kills them.
     pub strays: BTreeMap<Key, ()>,

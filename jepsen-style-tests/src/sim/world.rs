@@ -286,6 +286,7 @@ fn machine(at: usize, setup: &Setup, rng: &mut Rng) -> SimMachine {
         agent: None,
         disk: Default::default(),
         shims: BTreeMap::new(),
+        backup: Default::default(),
         strays: BTreeMap::new(),
         gpus: (0..setup.gpus + slices).map(gpu).collect(),
         gpu_health: vec!["OK".to_owned(); setup.gpus + slices],

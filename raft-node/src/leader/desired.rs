@@ -17,12 +17,17 @@ pub fn desired(state: &State, id: NodeId, ending: impl Fn(Token) -> bool) -> Opt
     let node = &state.nodes.get(&id)?.value;
     let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
     let leases = tokens.iter().filter_map(|token| desired_lease(state, id, node, *token, ending(*token))).collect();
+    let has_begun = |token: &&Token| {
+        let parts = state.leases.get(token).map(|lease| lease.value.parts.as_slice()).unwrap_or_default();
+        parts.iter().any(|part| part.node == id && !matches!(part.state, PartState::Held | PartState::Released))
+    };
     Some(v1::Desired {
         cluster_id: proto::hex::encode(&state.meta.cluster),
         incarnation: state.meta.generation,
         epoch: node.epoch,
         index: state.meta.applied.index,
         leases,
+        begun: tokens.iter().filter(has_begun).map(|token| token.0).collect(),
     })
 }
 

@@ -17,8 +17,10 @@ const LABELS: usize = 32;
 impl Agent {
     pub(super) fn register(&self, listing: Listing) {
         let first = self.core.epoch() == 0;
+        // The leader judges all jobs of a silent machine by one word, so it is that of the one that is held least.
+        let kill = self.weakly_held.values().max().map_or(self.facts.kill.as_str(), |word| word).to_owned();
         let request = v1::RegisterRequest {
-            machine: Some(self.facts.clone()),
+            machine: Some(v1::MachineFacts { kill, ..self.facts.clone() }),
             max_token: self.max_token,
             fence_new: self.fence_new,
             running: listing.running,

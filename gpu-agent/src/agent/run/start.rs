@@ -127,6 +127,7 @@ impl Agent {
             senders.events.clone(),
         );
         let max_token = fence.content.max_token;
+        let weakly_held = if namespace.is_some() { weakly_held(&attempts, &fence, &boot) } else { BTreeMap::new() };
         let turnover = Turnover::new(&options, &facts.name, backend.clone(), attempts.clone());
         let (numa_of_gpu, rocr) = (hardware.numa_of_gpu(), hardware.rocr.clone());
         let work = Work {
@@ -146,6 +147,7 @@ impl Agent {
         };
         let agent = Self {
             fence_new: found == Found::Damaged,
+            weakly_held,
             core,
             client,
             max_token,
@@ -494,6 +496,16 @@ fn take_over(
         look_again(site.clone(), token, live, events.clone());
     }
     Ok(sum.settled)
+}
+
+/// The attempts of this boot that began without a PID namespace, and whose end the leader does not have.
+fn weakly_held(attempts: &Attempts, fence: &Fence, boot: &str) -> BTreeMap<u64, &'static str> {
+    let of = |token: &u64| {
+        let kept = attempts.kept(*token).ok().filter(|kept| kept.boot == boot)?;
+        let is_certain = matches!(kept.containment, Containment::PidNamespace { .. });
+        (!is_certain).then(|| (*token, kept.containment.word()))
+    };
+    fence.content.live.keys().filter_map(of).collect()
 }
 
 /// The client for all calls. The launcher records the replicas that it learns, for the next start. `known`: the joined
