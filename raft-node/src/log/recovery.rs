@@ -217,7 +217,7 @@ fn judge_bad_frame(file: &SegmentFile, bytes: &[u8], at: u64, newest: bool) -> R
     }
     tracing::warn!(
         path = %file.path.display(), offset = at, bytes = bytes.len() as u64 - at,
-        "the end of the log was never synced and is cut off; nothing of it was acknowledged"
+        "the log ends in a frame that is not valid, as after a power cut: it is cut off unless that part was acknowledged"
     );
     Ok(())
 }

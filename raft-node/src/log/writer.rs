@@ -341,6 +341,7 @@ impl Writer {
             }
             self.write()?;
             self.sync()?;
+            self.keep_its_name()?;
         }
         self.shared.settle(self.disk.end, self.disk.truncations);
         // Newest first: openraft keeps only the newest index that it was told, so older answers wake no task.

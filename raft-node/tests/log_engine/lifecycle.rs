@@ -267,8 +267,8 @@ fn what_another_program_deletes_is_written_again() {
 
 /// As `sed -i` does, also where it changes nothing.
 #[test]
-fn what_another_program_replaces_by_a_copy_is_written_again() {
-    let options = Options { look_every: Duration::from_millis(20), ..quiet() };
+fn what_another_program_replaces_by_a_copy_is_written_again_before_the_next_answer() {
+    let options = Options { look_every: Duration::from_secs(3_600), ..quiet() };
     let dir = tempfile::tempdir().expect("a directory");
     let log = open(dir.path(), &options);
     append(&log, records(0..10, 1, 100));
@@ -284,12 +284,10 @@ fn what_another_program_replaces_by_a_copy_is_written_again() {
     }
     append(&log, records(10..20, 1, 100));
     save_vote(&log, 4);
-    wait_until(|| {
-        let copied = copy(dir.path());
-        Log::open(copied.path(), options.clone()).is_ok_and(|again| {
-            all(&again.reader()) == records(0..20, 1, 100) && again.reader().vote().is_some_and(|vote| vote.term == 4)
-        })
-    });
+    let copied = copy(dir.path());
+    let again = open(copied.path(), &options);
+    assert_eq!(all(&again.reader()), records(0..20, 1, 100));
+    assert_eq!(again.reader().vote().map(|vote| vote.term), Some(4));
 }
 
 /// As an operator who mounts a file system over the directory, or takes its disk away.

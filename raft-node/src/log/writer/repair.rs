@@ -2,6 +2,7 @@
 //! in a new one where it emptied one. `log::deleted` recognises them.
 
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -26,6 +27,15 @@ impl Writer {
             Err(LogError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
             done => done,
         }
+    }
+
+    /// Before entries are acknowledged: a file without a name is lost with the process.
+    pub(super) fn keep_its_name(&mut self) -> Result<(), LogError> {
+        if self.current.file.file.metadata().is_ok_and(|file| file.nlink() == 0) {
+            self.next_look = Instant::now();
+            return self.look_for_files();
+        }
+        Ok(())
     }
 
     fn write_deleted_again(&mut self) -> Result<(), LogError> {
