@@ -19,6 +19,7 @@ use trust::{Met, Role, Via};
 
 use crate::machines::{self, CallingMachine};
 use crate::people::{self, Shown};
+use crate::proposer::as_follower;
 use crate::raft::machine::{Applied, Shared};
 use crate::raft::pool::REPLICA;
 use crate::replica::Replica;
@@ -210,14 +211,13 @@ where
             let Self { mut inner, auth } = std::mem::replace(self, fresh);
             return Either::Right(Box::pin(async move {
                 // A follower does not wait: it carries out no command.
-                let admitted = match tokio::time::timeout(CATCHES_UP, replica.proposer().ensure_leadership()).await {
-                    Ok(_) => auth.admit(&mut request),
-                    Err(_) => {
-                        Err(error::refusal(reason::NOT_LEADER, "this replica was elected, and does not lead yet"))
-                    }
+                let Ok(leads) = tokio::time::timeout(CATCHES_UP, replica.proposer().ensure_leadership()).await else {
+                    let what = "this replica was elected, and does not lead yet";
+                    return Ok(error::refusal(reason::NOT_LEADER, what).into_http());
                 };
-                match admitted {
-                    Ok(()) => inner.call(request).await,
+                match auth.admit(&mut request) {
+                    Ok(()) if leads.is_ok() => inner.call(request).await,
+                    Ok(()) => as_follower(inner.call(request)).await,
                     Err(refusal) => Ok(refusal.into_http()),
                 }
             }));

@@ -110,6 +110,16 @@ pub struct Packer {
     raft: Raft,
 }
 
+tokio::task_local! {
+    static ADMITTED_BY_FOLLOWER: ();
+}
+
+/// Runs a call whose caller was judged by a follower's state, which may lack the newest change of rights. It proposes nothing,
+/// even if this replica is elected meanwhile: the client repeats it, and is judged anew.
+pub async fn as_follower<T>(call: impl Future<Output = T>) -> T {
+    ADMITTED_BY_FOLLOWER.scope((), call).await
+}
+
 impl Proposer {
     pub fn new(
         raft: Raft,
@@ -203,6 +213,9 @@ impl Proposer {
     async fn ready(&self) -> Result<(), ProposeError> {
         if self.closed.load(Ordering::Acquire) {
             return Err(ProposeError::Stopped);
+        }
+        if ADMITTED_BY_FOLLOWER.try_with(|()| ()).is_ok() {
+            return Err(ProposeError::NotLeader(leader_hint(&self.raft)));
         }
         self.ensure_leadership().await?;
         if *self.obstacles.disk_full.borrow() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_node::identity::{IdentityError, LOG_DIR};
 use raft_node::members::MemberError;
-use raft_node::proposer::{COMMAND_BYTES, ProposeError};
+use raft_node::proposer::{COMMAND_BYTES, ProposeError, as_follower};
 use raft_node::replica::{Mode, Replica, StartError};
 use statemachine::{Cmd, Command, Outcome, Reply, Revision};
 
@@ -441,6 +441,16 @@ async fn a_read_index_covers_what_was_acknowledged_before_it() {
         follower.read_index().await.expect("a linearizable read");
         assert!(follower.state().sessions.len() as u64 > request, "the read sees request {request}");
     }
+    group.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_that_a_follower_admitted_changes_nothing_after_its_election() {
+    let group = Group::of(1).await;
+    let leader = group.replica(group.leader().await);
+    let refused = as_follower(leader.propose(session(1))).await;
+    assert!(matches!(refused, Err(ProposeError::NotLeader(_))), "{refused:?}");
+    assert!(is_done(&leader.propose(session(1)).await.expect("committed").0));
     group.stop_all().await;
 }
 
