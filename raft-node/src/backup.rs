@@ -13,7 +13,7 @@ use proto::{Secret, v1};
 use serde::Serialize;
 use statemachine::record::LogPosition;
 use statemachine::storage::{self, NewLife, Snapshot, StorageError};
-use statemachine::{Rejection, RequestId, State};
+use statemachine::{Rejection, RequestId, State, Token};
 use tonic::{Status, Streaming};
 
 use crate::clocks::wall_ms;
@@ -60,6 +60,10 @@ pub enum BackupError {
     Identity(#[from] IdentityError),
     #[error("the backup breaks {0}: it is not restored")]
     Invalid(statemachine::Violation),
+    #[error(
+        "this machine's clock is decades ahead, and the new generation is taken from it: set the clock, or name one with --generation"
+    )]
+    Clock,
     #[error("{}", .0.detail)]
     Refused(Rejection),
     #[error(transparent)]
@@ -198,6 +202,7 @@ const ENTRIES_APART: u64 = 1 << 16;
 /// directory belongs to no replica.
 pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
     let (backup, old) = verified(wanted.backup)?;
+    let generation = wanted.generation.map_or_else(|| generation_after(&old, wall_ms()), Ok)?;
     let home = Home::lock(wanted.dir)?;
     if let Some(Identity { cluster, replica, .. }) = home.identity()? {
         return Err(BackupError::InUse { dir: wanted.dir.to_owned(), cluster, replica });
@@ -211,7 +216,7 @@ pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
     let position = LogPosition { term: last.term + 1, leader: identity.replica, index };
     let peer = server::reached(&wanted.peer);
     let renewal = NewLife {
-        generation: wanted.generation.unwrap_or_else(|| generation_after(&old)),
+        generation,
         position,
         membership: wire::sole_member(position, &peer),
         wall_ms,
@@ -242,9 +247,18 @@ pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
 }
 
 /// Counts minutes, so that a second restore of one backup gets a generation of its own.
-fn generation_after(old: &State) -> u32 {
-    let minutes = wall_ms().saturating_sub(EPOCH_MS) / 60_000;
-    u32::try_from(minutes).unwrap_or(0).max(old.generation() + 1)
+fn generation_after(old: &State, wall_ms: i64) -> Result<u32, BackupError> {
+    if wall_ms < old.meta.wall_ms {
+        tracing::warn!(
+            "this machine's clock is earlier than the copy's last entry. If the copy was restored before, the new tokens may be lower than \
+             those: then set the clock and restore it again, or name a higher --generation"
+        );
+    }
+    let minutes = u32::try_from((wall_ms.saturating_sub(EPOCH_MS) / 60_000).max(0)).unwrap_or(u32::MAX);
+    if minutes > Token::GENERATION_MAX {
+        return Err(BackupError::Clock);
+    }
+    Ok(minutes.max(old.generation() + 1))
 }
 
 /// Begins a log behind the snapshot, with a vote that rules out all earlier terms.
@@ -265,4 +279,17 @@ fn durable(ask: impl FnOnce(Done) -> Result<(), LogError>) -> Result<(), LogErro
 
 fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> BackupError {
     move |source| BackupError::Io { doing, path: path.to_owned(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_generation_is_the_minute_unless_the_clock_is_wrong() {
+        const YEAR_MS: i64 = 365 * 24 * 3_600_000;
+        let after = |wall_ms| generation_after(&State::default(), wall_ms);
+        assert_eq!([EPOCH_MS + 180_000, 0].map(|wall_ms| after(wall_ms).ok()), [Some(3), Some(1)]);
+        assert!(matches!(after(EPOCH_MS + 73 * YEAR_MS), Err(BackupError::Clock)));
+    }
 }
