@@ -141,6 +141,12 @@ fn used_request_ids(cluster: &Cluster) {
     let other = ["submit", "--request-id", "nightly", "--", "false"];
     let holder = format!("Job {} has this request id, and its command is true", first.out.trim_end());
     cluster.ares(&other).refused(2, &["REQUEST_MISMATCH", &holder, "new request id"]);
+
+    // Both options mean something else the second time.
+    let later = ["submit", "--request-id", "later", "--begin", "now+1h", "--after", "afterany:last", "--", "true"];
+    let first = cluster.ares(&later).ok();
+    assert_eq!(cluster.ares(&later).ok().says(&["the same job"]).out, first.out);
+    cluster.ares(&["cancel", first.out.trim_end()]).ok();
 }
 
 fn ended_and_foreign_jobs(cluster: &Cluster) {

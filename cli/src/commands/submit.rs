@@ -99,11 +99,8 @@ impl Submission<'_> {
 
     async fn submit(&self) -> Result<v1::SubmitJobReply, Failure> {
         let submitted = match self.client.submit_job(self.request()).await {
-            // Release 0.1.0 may have submitted the job, with its own defaults.
             Err(error) if self.is_named && error.reason() == proto::reason::REQUEST_MISMATCH.name => {
-                let former = Some(self.job.former_spec(RETRIES)?);
-                let request = v1::SubmitJobRequest { job: former, ..self.request() };
-                self.client.submit_job(request).await.map_err(|_| error)
+                self.repeated().await?.ok_or(error)
             }
             submitted => submitted,
         };
@@ -111,6 +108,20 @@ impl Submission<'_> {
             Ok(reply) => Ok(reply),
             Err(error) => Err(self.refusal(error).await),
         }
+    }
+
+    /// The answer to the first submission of this name, if the same options made another description then: at another time, or
+    /// with the defaults of release 0.1.0.
+    async fn repeated(&self) -> Result<Option<v1::SubmitJobReply>, Failure> {
+        let first = request_id::submitted(self.client, &self.request_id).await;
+        let then = first.map(|first| self.job.as_at(first, self.spec.clone()));
+        for spec in then.into_iter().chain([self.job.former_spec(RETRIES)?]) {
+            if let Ok(reply) = self.client.submit_job(v1::SubmitJobRequest { job: Some(spec), ..self.request() }).await
+            {
+                return Ok(Some(reply));
+            }
+        }
+        Ok(None)
     }
 
     /// The refusal, with what to do.
@@ -126,7 +137,7 @@ impl Submission<'_> {
             false => None,
         };
         match holder {
-            Some(holder) => failure.advise(format!("{holder}: use a new request id for another request")),
+            Some(holder) => failure.advise(format!("{holder}: if this is to be a second job, use a new request id")),
             None => failure,
         }
     }

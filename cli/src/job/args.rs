@@ -255,6 +255,26 @@ impl JobArgs {
         Ok(())
     }
 
+    /// `spec` as these options made it at the time of `first`: `now+1h`, `23:30`, `last` and spans of ids meant something else
+    /// then, and a file that the command names may be the job's own output.
+    pub fn as_at(&self, first: v1::JobSpec, mut spec: v1::JobSpec) -> v1::JobSpec {
+        let moves = |time: &str| !time.is_empty() && !time.contains('-');
+        if moves(&self.begin) {
+            spec.begin_unix_ms = first.begin_unix_ms;
+        }
+        if moves(&self.deadline) {
+            spec.deadline_unix_ms = first.deadline_unix_ms;
+        }
+        if self.after.iter().any(|after| after.contains("last") || after.contains('-')) {
+            spec.after = first.after;
+        }
+        let was_fresh = first.body.is_some_and(|body| body.cwd.is_empty());
+        if let Some(body) = spec.body.as_mut().filter(|body| was_fresh && body.cwd_inode != 0) {
+            (body.cwd, body.cwd_inode) = (String::new(), 0);
+        }
+        spec
+    }
+
     /// The spec as it is sent; `retries` and `start` apply where the options name none.
     pub fn spec(&self, retries: u32, start: Option<Start>) -> Result<v1::JobSpec, Failure> {
         self.check_types()?;

@@ -71,6 +71,11 @@ async fn find(client: &Client, id: Uuid) -> Result<Option<v1::Job>, Error> {
     }
 }
 
+/// The description of the job that has this id.
+pub async fn submitted(client: &Client, id: &[u8]) -> Option<v1::JobSpec> {
+    find(client, Uuid::from_slice(id).ok()?).await.ok()??.spec
+}
+
 /// Which job already has the id of a refused submission, and how the two differ.
 pub async fn holder(client: &Client, id: &[u8], wanted: &v1::JobSpec) -> Option<String> {
     let job = find(client, Uuid::from_slice(id).ok()?).await.ok()??;
@@ -82,7 +87,7 @@ pub async fn holder(client: &Client, id: &[u8], wanted: &v1::JobSpec) -> Option<
         () if theirs.cwd != ours.cwd => {
             format!("it starts in {}, this one in {}", place(&theirs.cwd), place(&ours.cwd))
         }
-        () => "other options or variables differ".to_owned(),
+        () => "it had other options or variables".to_owned(),
     };
     Some(format!("job {} has this request id, and {differs}", job.id))
 }
