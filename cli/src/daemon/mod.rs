@@ -114,8 +114,20 @@ fn unread(path: &Path, error: &io::Error) -> Failure {
 fn program() -> PathBuf {
     let program = std::env::current_exe().unwrap_or_default();
     let upgraded = program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
-    // Without any program there, this one still runs.
-    Some(upgraded.unwrap_or(program)).filter(|program| program.exists()).unwrap_or_else(|| "/proc/self/exe".into())
+    match upgraded {
+        Some(new) if runs(&new) => new,
+        Some(new) => {
+            eprintln!("{} is missing or does not run: this program starts again in its place.", new.display());
+            "/proc/self/exe".into()
+        }
+        None => program,
+    }
+}
+
+/// Whether this file is a whole program of Ares. An upgrade that was cut off leaves an empty one, or half of one.
+fn runs(program: &Path) -> bool {
+    let told = Command::new(program).arg0("ares").arg("--version").output();
+    told.is_ok_and(|told| told.status.success() && told.stdout.starts_with(b"ares "))
 }
 
 /// Becomes a new process with these arguments, and with these variables beside the present ones; returns only if that
@@ -130,6 +142,17 @@ pub fn start_again(args: impl IntoIterator<Item = OsString>, variables: &[(&str,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_empty_file_is_no_program() {
+        use std::os::unix::fs::PermissionsExt;
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("ares");
+        assert!(!runs(&path));
+        fs::write(&path, "").expect("written");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("its own");
+        assert!(!runs(&path));
+    }
 
     #[test]
     fn a_directory_that_is_not_read_is_told_with_what_to_type() {
