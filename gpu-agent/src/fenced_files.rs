@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{CWD, FlockOperation, RenameFlags, flock, renameat_with};
+use rustix::fs::{CWD, FlockOperation, RenameFlags, Timespec, Timestamps, UTIME_NOW, flock, futimens, renameat_with};
 
 /// Bytes of a record's line. It divides every disk's block size, so no line spans two blocks.
 const LINE: usize = 32;
@@ -106,6 +106,10 @@ impl Target {
         self.judge(token, highest)?;
         if highest != Some(token) {
             append(&mut record, good, token).map_err(at(&path))?;
+        } else {
+            // A purge of old files must not take a record that is in use.
+            let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };
+            let _ = futimens(&record, &Timestamps { last_access: now, last_modification: now });
         }
         if !existed || good == 0 {
             sync_dir(&self.parent)?;
@@ -328,5 +332,15 @@ mod tests {
         fs::create_dir(dir.path().join("sub")).unwrap();
         let other = Target::at(&dir.path().join("sub/../model/")).unwrap();
         assert_eq!(other.record_path(), target.record_path());
+    }
+
+    #[test]
+    fn a_record_in_use_stays_young() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::at(&dir.path().join("model")).unwrap();
+        drop(target.admit(7, None).unwrap());
+        File::open(target.record_path()).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        drop(target.admit(7, None).unwrap());
+        assert_ne!(fs::metadata(target.record_path()).unwrap().modified().unwrap(), std::time::UNIX_EPOCH);
     }
 }

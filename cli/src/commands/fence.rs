@@ -174,6 +174,9 @@ impl From<Error> for Failure {
             }
             Error::Damaged { .. } => (CONFLICT, ""),
             Error::BadTarget { .. } => (crate::exit::USAGE, "name the file or directory that the attempts share"),
+            Error::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull => {
+                (FAILURE, "make room there")
+            }
             Error::Io { .. } => (FAILURE, "its directory must exist, and be writable for this user"),
         };
         let reason = if matches!(error, Error::Stale { .. }) { proto::reason::TOKEN_STALE.name } else { "" };
