@@ -2,6 +2,7 @@
 //! together.
 
 use std::ffi::OsString;
+use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -132,6 +133,8 @@ pub fn containment(options: &Options, base: Option<&Path>, name: &str) -> Result
     if let Some(chosen) = &options.containment {
         return Ok(chosen.clone());
     }
+    // Otherwise the machine would seem to have no namespaces.
+    null_device(Path::new(NULL)).map_err(Error::Rights)?;
     let namespace = || {
         let user_namespace = !geteuid().is_root();
         let works = probe(&options.shim, kind_of(user_namespace), None);
@@ -158,6 +161,17 @@ pub fn containment(options: &Options, base: Option<&Path>, name: &str) -> Result
     }
 }
 
+const NULL: &str = "/dev/null";
+
+/// Each shim and each job needs it, and a script of root's can remove it.
+fn null_device(path: &Path) -> Result<(), String> {
+    let is_device = std::fs::metadata(path).is_ok_and(|found| found.file_type().is_char_device());
+    let path = path.display();
+    is_device
+        .then_some(())
+        .ok_or_else(|| format!("{path} is missing or no device: as root, rm -f {path}; mknod -m 666 {path} c 1 3"))
+}
+
 /// The shim's probe argument for this kind of namespace.
 pub fn kind_of(user_namespace: bool) -> &'static str {
     if user_namespace { "userns" } else { "pidns" }
@@ -165,6 +179,7 @@ pub fn kind_of(user_namespace: bool) -> &'static str {
 
 /// Whether a shim can make a PID namespace, and enter the container that the process `holder` holds; the error says why not.
 pub fn probe(shim: &[OsString], kind: &str, holder: Option<Pid>) -> Result<(), String> {
+    null_device(Path::new(NULL))?;
     let mut command = Command::new(&shim[0]);
     command.args(&shim[1..]).args([PROBE, kind]).stdin(Stdio::null()).stdout(Stdio::null());
     command.args(holder.map(|holder| holder.number.to_string()));
@@ -180,6 +195,13 @@ pub fn probe(shim: &[OsString], kind: &str, holder: Option<Pid>) -> Result<(), S
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_in_the_place_of_the_null_device_is_named() {
+        assert_eq!(null_device(Path::new(NULL)), Ok(()));
+        let file = tempfile::NamedTempFile::new().unwrap();
+        assert!(null_device(file.path()).is_err_and(|why| why.contains("mknod")));
+    }
 
     #[test]
     fn a_service_without_the_capability_may_not_signal_other_users() {

@@ -144,6 +144,11 @@ pub fn with_advice(error: &proto::Error) -> String {
              delete certificate.json in this agent's directory, and start the agent again with --server, --insecure and the join token"
         );
     }
+    if text.contains(proto::error::tls_needed().message()) {
+        return "this cluster is secure, and this agent does not know its CA: add the machine by the line that ares invite prints, or start the \
+                agent with ARES_CA and ARES_JOIN_TOKEN, which stand in DIR/env of a replica"
+            .to_owned();
+    }
     if error.reason() != reason::JOIN_TOKEN_REFUSED.name {
         return text;
     }
@@ -187,6 +192,12 @@ pub fn is_final(error: &proto::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_agent_without_the_ca_of_a_secure_cluster_is_told_where_that_stands() {
+        let refused = proto::Error::Unreachable(proto::error::tls_needed().message().to_owned());
+        assert!(with_advice(&refused).contains("ARES_CA"));
+    }
 
     #[test]
     fn the_log_tells_of_a_lasting_trouble_once() {

@@ -136,6 +136,10 @@ fn undying(proc: &Path, pid: i32) -> Option<Process> {
         _ => None,
     }?;
     let place = fs::read_to_string(hanging.join("wchan")).ok().filter(|place| !place.is_empty() && place != "0");
+    let place = match field(&status, "TracerPid").filter(|tracer| *tracer != "0") {
+        Some(tracer) => Some(format!("the hands of its debugger, process {tracer}, which must end or go on")),
+        None => place,
+    };
     let thaws = if place.as_deref() == Some(REFRIGERATOR) { freezer(&hanging) } else { None };
     Some(Process { pid, name: field(&status, "Name")?.to_owned(), place, thaws, since: Instant::now() })
 }
