@@ -56,6 +56,8 @@ pub struct Client {
     pub on_ended: Option<fn() -> Option<AccessToken>>,
     /// Whether a client that knows no CA takes over the one that an answer names: see [`Client::note_ca`].
     pub takes_ca: bool,
+    /// See [`Client::staying`].
+    stays: bool,
 }
 
 struct Shared {
@@ -112,12 +114,19 @@ impl Client {
             on_stranger: None,
             on_ended: None,
             takes_ca: false,
+            stays: false,
         }
     }
 
     /// The same client with other patience.
     pub fn with_patience(&self, patience: Patience) -> Self {
         Self { patience, ..self.clone() }
+    }
+
+    /// The same client, whose questions don't go to the replicas in turn but where its changes go. A short program then needs one
+    /// connection, and the pages of a list come from the replica that has prepared them.
+    pub fn staying(&self) -> Self {
+        Self { stays: true, ..self.clone() }
     }
 
     /// The given replicas, then the other known ones.
@@ -215,6 +224,9 @@ impl Client {
         F: Fn(Transport) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        if self.stays {
+            return Attempts::new(self, self.leader(), 0, false).run(call).await;
+        }
         let start = {
             let mut known = self.known();
             known.next_read = known.next_read.wrapping_add(1);

@@ -13,6 +13,7 @@ pub async fn each_page(
     mut request: v1::ListJobsRequest,
     mut take: impl FnMut(Vec<v1::Job>) -> bool,
 ) -> Result<(), Error> {
+    let client = client.staying();
     loop {
         let reply = client.list_jobs(&request).await?;
         request.page = reply.next_page;

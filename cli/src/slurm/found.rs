@@ -17,6 +17,8 @@ use crate::selectors::{Chosen, LONG_PAGE};
 pub const MIN_JOB_AGE_MS: i64 = 300_000;
 /// Most ranges in `17_[1,3,5]`.
 const RANGES: usize = 1_000;
+/// Rows that are made before the connection gets its turn.
+const ROWS_AT_ONCE: usize = 128;
 
 /// A job of a list: `17`, `17_5`, `17_[1-3]`, or a step of one, `17.batch`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,22 +140,30 @@ impl<'a, T> Rows<'a, T> {
         let chosen = Chosen::from(request.filter.clone().unwrap_or_default());
         // A job that ended between two pages is on both, and the later one tells its end.
         let (mut places, mut outdated) = (HashMap::new(), HashSet::new());
+        let client = self.client.staying();
+        let mut reply = client.list_jobs(&request).await?;
         loop {
-            let reply = self.client.list_jobs(&request).await?;
             let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
-            for job in reply.jobs {
+            request.page = reply.next_page;
+            // The replica makes the next page while the rows of this one are made.
+            let (client, asked) = (client.clone(), request.clone());
+            let next = (!is_last).then(|| tokio::spawn(async move { client.list_jobs(&asked).await }));
+            for (at, job) in reply.jobs.into_iter().enumerate() {
+                if at % ROWS_AT_ONCE == 0 {
+                    tokio::task::yield_now().await;
+                }
                 if chosen.takes_all() || chosen.has(&job) {
                     let (id, first) = (job.id, self.rows.len());
                     self.add(job, &of).await;
                     outdated.extend(places.insert(id, first..self.rows.len()).into_iter().flatten());
                 }
             }
-            if is_last {
+            let Some(next) = next else {
                 let mut places = 0..;
                 self.rows.retain(|_| places.next().is_some_and(|at| !outdated.contains(&at)));
                 return Ok(self);
-            }
-            request.page = reply.next_page;
+            };
+            reply = next.await.map_err(|error| proto::Error::Unreachable(error.to_string()))??;
         }
     }
 }

@@ -27,6 +27,7 @@ use super::{Api, requests, spec, view};
 use crate::people::{Person, explained};
 use crate::replica::Applied;
 use pages::Cursor;
+pub(super) use pages::Orders;
 
 /// Jobs of one page, by default and at most. A job with its command takes ~1 KiB, and a reply holds about 4 MiB.
 const PAGE: usize = 1_000;
@@ -163,7 +164,8 @@ impl v1::jobs_server::Jobs for Api {
             "" if list.is_of_ended() => Cursor::Ended(JobId(u64::MAX)),
             page => Cursor::parse(page)?,
         };
-        let outlook = if from.has_starts() { self.outlook(&state, Duration::ZERO).await? } else { Arc::default() };
+        let age = if request.page.is_empty() { Duration::ZERO } else { OUTLOOK_AGE };
+        let outlook = if from.has_starts() { self.outlook(&state, age).await? } else { Arc::default() };
         let page = || ready(self.page(&list, from, limit, &outlook));
         let (jobs, at) = self.mending(page).await?;
         Ok(Response::new(v1::ListJobsReply {

@@ -87,7 +87,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     if line.value("input").is_some_and(|file| file != "/dev/null") {
         return Err(Fault::new("--input can't be had: write <FILE behind the command that reads it"));
     }
-    let client = client(global)?;
+    let client = client(global)?.staying();
     runtime()?.block_on(async {
         let failed = |fault: Fault| fault.behind("Batch job submission failed");
         let spec = described(&client, &line, &name(&script), program(&line, script)).await.map_err(failed)?;

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use prost::Message;
@@ -28,6 +28,9 @@ const FIRST: usize = 16;
 /// with what was found.
 const LOOKS_AT: usize = 4_096;
 const LOOKS_FOR: Duration = Duration::from_millis(50);
+/// From this place in the queue on, its order is kept for the next page, for so long.
+const DEEP: usize = 5_000;
+const ORDER_KEPT: Duration = Duration::from_secs(5);
 /// Bytes of an invalid page token that the error shows.
 const SHOWN_OF_PAGE: usize = 64;
 
@@ -48,11 +51,13 @@ impl Api {
             false => self.present(list.state, &unheard),
         };
         let mut reasons = Explainer::new(&present, &mut cache, &unheard).with(outlook.clone());
-        let (mut queue, began) = (Queue::of(list.state), Instant::now());
+        let began = Instant::now();
+        let order = self.orders.take(list.state, from);
+        let mut queue = order.as_ref().map_or_else(|| Queue::of(list.state), |order| Queue::along(list.state, order));
         if let Cursor::Queued { last, told } = from {
             queue.place_behind(last, told);
         }
-        // The way to a place deep in the queue takes a while, and each page goes it anew. So a page has as long for its jobs.
+        // The way to a place deep in the queue takes a while. So a page has as long for its jobs.
         let until = Instant::now() + LOOKS_FOR.max(began.elapsed());
         let (mut at, mut jobs) = (from, Vec::new());
         // Large jobs make shorter pages: the size of the jobs so far tells how many more fit.
@@ -79,6 +84,8 @@ impl Api {
             let more = (REPLY_BYTES.saturating_sub(bytes) * jobs.len()).checked_div(bytes).unwrap_or(FIRST);
             upto = limit.min(if jobs.len() < upto { upto } else { jobs.len() + more.max(1) });
         }
+        drop(queue);
+        self.orders.keep(order, at);
         Ok((jobs, at))
     }
 
@@ -193,6 +200,31 @@ impl Api {
     }
 }
 
+/// The rest of the queue's order behind the last page of a long list: otherwise each page would work it out from its beginning.
+#[derive(Clone, Default)]
+pub(in crate::api) struct Orders(Arc<Mutex<Option<(Cursor, Instant, Vec<JobId>)>>>);
+
+impl Orders {
+    /// The order from the cursor's job on, if that is deep in the queue.
+    fn take(&self, state: &State, from: Cursor) -> Option<Vec<JobId>> {
+        let Cursor::Queued { last, told: DEEP.. } = from else { return None };
+        let kept = self.lock().take_if(|(next, at, _)| *next == from && at.elapsed() < ORDER_KEPT);
+        let mut order = kept.map_or_else(|| Queue::of(state).rest.collect(), |(_, _, order)| order);
+        order.drain(..order.iter().position(|id| *id == last)?);
+        Some(order)
+    }
+
+    fn keep(&self, order: Option<Vec<JobId>>, next: Cursor) {
+        if let Some(order) = order.filter(|_| matches!(next, Cursor::Queued { .. })) {
+            *self.lock() = Some((next, Instant::now(), order));
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Option<(Cursor, Instant, Vec<JobId>)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
 /// The waiting jobs in the planner's order, which is worked out from its beginning: once for a page, and as far as needed.
 struct Queue<'a> {
     known: Vec<JobId>,
@@ -203,6 +235,13 @@ impl<'a> Queue<'a> {
     fn of(state: &'a State) -> Self {
         let rest = std::iter::once(state).flat_map(scheduling::order::queue).map(|key| key.task.job);
         Self { known: Vec::new(), rest: Box::new(rest) }
+    }
+
+    /// By an earlier order, which begins with the last job that was listed. Jobs that have ended since are left out.
+    fn along(state: &'a State, order: &'a [JobId]) -> Self {
+        let (last, rest) = order.split_at(order.len().min(1));
+        let is_live = |id: &JobId| state.jobs.get(id).is_some_and(|job| job.value.ended.is_none());
+        Self { known: last.to_vec(), rest: Box::new(rest.iter().copied().filter(is_live)) }
     }
 
     /// How many jobs stand up to `last`; `told` if it has left the queue.
@@ -430,5 +469,20 @@ mod tests {
         for page in ["queued-5", "queued-5-x", "queued", "nothing-1"] {
             assert!(Cursor::parse(page).is_err(), "{page}");
         }
+    }
+
+    #[test]
+    fn the_order_behind_a_deep_page_serves_the_next_page_alone() {
+        let mut state = State::new([7; 16], Settings::default());
+        (0..3).for_each(|_| apply(&mut state, job(0)));
+        let (orders, behind) = (Orders::default(), |last| Cursor::Queued { last: JobId(last), told: DEEP });
+        assert_eq!(orders.take(&state, Cursor::Queued { last: JobId(1), told: 1 }), None);
+        let order = orders.take(&state, behind(1));
+        assert_eq!(Queue::along(&state, order.as_deref().expect("deep")).behind(JobId(1), DEEP, 9), [2, 3].map(JobId));
+        orders.keep(order, behind(2));
+        apply(&mut state, job(0));
+        assert_eq!(orders.take(&state, behind(3)), Some([3, 4].map(JobId).into()), "another list");
+        assert_eq!(orders.take(&state, behind(2)), Some([2, 3].map(JobId).into()));
+        assert_eq!(orders.take(&state, behind(2)), Some([2, 3, 4].map(JobId).into()));
     }
 }
