@@ -9,7 +9,7 @@ use crate::choices::Choices;
 use crate::chosen::Chosen;
 use crate::fleet::{Alike, Fleet};
 use crate::machines::Machines;
-use crate::reason::{Away, Lack, Needs, Reason};
+use crate::reason::{Away, Best, Lack, Needs, Reason};
 use crate::selection::{gone, told, type_names};
 use crate::survey::{Asked, Room, Step, Survey, Tally, name_of};
 
@@ -163,7 +163,32 @@ impl Question<'_> {
         }
         let text = self.shape.machines.as_ref().map_or_else(String::new, |selector| told(selector));
         let gone = self.shape.machines.as_ref().map_or_else(Vec::new, |selector| gone(self.state, selector));
-        Some((able, Reason::Constraint { needs: self.needs(None), text, able, others, gone }))
+        Some((
+            able,
+            Reason::Constraint {
+                needs: self.needs(None),
+                text,
+                able,
+                others,
+                gone,
+                short: self.too_small(idle).into(),
+            },
+        ))
+    }
+
+    /// What the best of the machines lacks that are too small for the shape, if too few others are left.
+    fn too_small(&self, idle: &Survey<'_>) -> String {
+        let short = idle.short_step(self.shape.nodes.into()).filter(|(_, tally)| tally.nearest().is_some());
+        let Some((step, tally)) = short else { return String::new() };
+        let (Best { node, has }, needs) = (tally.best(self.state), self.needs(tally.nearest()));
+        match step {
+            Step::Gpus if needs.types.is_empty() => format!("GPUs: {node} has {has}, it needs {}", needs.gpus),
+            Step::Gpus => format!("{} GPUs: {node} has {has}, it needs {}", needs.types.join(" or "), needs.gpus),
+            Step::Cores => format!("cores: {node} has {has}, it needs {}", needs.cores),
+            Step::Memory => format!("memory: {node} has {has} MiB, it needs {} MiB", needs.mem_mib),
+            Step::Links => format!("the GPUs of {node} are linked too slowly"),
+            Step::Devices | Step::Leases | Step::Together | Step::Allowed | Step::Fits => String::new(),
+        }
     }
 
     /// Too few machines have enough of a device.

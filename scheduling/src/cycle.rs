@@ -85,6 +85,8 @@ pub(crate) struct Cycle<'a> {
     pub firsts: BTreeMap<TenantId, Option<First>>,
     /// Machines that idle for a job which this cycle has not come to yet.
     pub idling: Option<(JobId, VecDeque<NodeId>)>,
+    /// Of the last cycle.
+    pub memory: Arc<Memory>,
     pub licenses: Licenses,
     pub pools: BTreeMap<Pool, Tries<'a>>,
     pub prospects: Prospects,
@@ -204,6 +206,7 @@ impl<'a> Cycle<'a> {
             allowances: Allowances::default(),
             firsts: BTreeMap::new(),
             idling: limits.memory.idling.clone().filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
+            memory: limits.memory.clone(),
             licenses: Licenses::default(),
             pools: BTreeMap::new(),
             prospects: Prospects::default(),

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use statemachine::record::{Job, Tenant};
+use statemachine::record::Job;
 use statemachine::selector::Selector;
 use statemachine::settings::OrderBy;
 use statemachine::spec::JobSpec;
-use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
+use statemachine::{JobId, State, TaskKey, TenantId};
 
 use crate::line::{Memory, has_fewer, is_under_way, standing};
 use crate::order::uses_less_now;
@@ -163,51 +163,6 @@ impl<'a> Earlier<'a> {
 }
 
 /// The job's GPUs are within a guarantee.
-fn is_within(state: &State, job: &Job) -> bool {
+pub(crate) fn is_within(state: &State, job: &Job) -> bool {
     is_owed(state, (job.tenant, &job.spec.shape), &BTreeMap::new())
-}
-
-/// The tenant of a running job that is guaranteed the GPUs which the job uses, if the waiting job is within no guarantee.
-fn guaranteed_to<'a>(state: &'a State, (runs, first): (JobId, &Job), job: &Job) -> Option<&'a str> {
-    if is_within(state, job) {
-        return None;
-    }
-    let lease = state.leases.iter().map(|(_, lease)| &lease.value).find(|lease| lease.task.job == runs)?;
-    let gpus = &lease.amounts.gpus;
-    let keeps = |tenant: &Tenant| {
-        let is_guaranteed = |gpu_type: &GpuTypeId| {
-            let most = tenant.policy.guaranteed.get(gpu_type);
-            most.is_some_and(|most| tenant.used.of_type(*gpu_type) <= *most)
-        };
-        !gpus.is_empty() && gpus.keys().all(is_guaranteed)
-    };
-    let own: Vec<TenantId> = state.tenant_chain(job.tenant).map(|(id, _)| id).collect();
-    let mut others = state.tenant_chain(first.tenant).take_while(|(id, _)| !own.contains(id));
-    others.find(|(_, tenant)| keeps(tenant)).map(|(_, tenant)| tenant.name.as_str())
-}
-
-/// Says that the running job for which this one waits was submitted later, and why it could go first: a start that was told
-/// moved by that.
-pub(crate) fn overtook(state: &State, (task, job): (TaskKey, &Job), runs: JobId) -> Option<String> {
-    // One that has run before, or waited for a time or for others, was not passed.
-    let has_run = state.tasks.get(&task).is_some_and(|task| task.value.attempt > 0);
-    let began_late = job.spec.begin_wall_ms() != 0 || !job.spec.after().is_empty();
-    if has_run || began_late || job.array().is_some() {
-        return None;
-    }
-    let first = state.jobs.get(&runs).map(|first| &first.value).filter(|first| first.seq > job.seq)?;
-    let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
-    let guaranteed = guaranteed_to(state, (runs, first), job).filter(|_| is_fair);
-    let guaranteed = guaranteed.map(|tenant| format!("{tenant} is within its guarantee"));
-    let why = match &guaranteed {
-        Some(why) => why.as_str(),
-        None if is_fair && first.tenant != job.tenant => "tenants take turns",
-        None if first.spec.priority > job.spec.priority => "its priority is higher",
-        None if first.spec.nice() < job.spec.nice() => "its --nice is lower",
-        None if first.spec.limit_ms == 0 => "no machines were kept for this one",
-        None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
-        None if is_fair => "it is short enough, by its limit or by its user's last jobs",
-        None => "it was to end before this one could start",
-    };
-    Some(format!("job {runs}, submitted later, went first: {why}"))
 }

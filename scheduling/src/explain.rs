@@ -147,6 +147,11 @@ impl<'a> Explainer<'a> {
             Arc::new(uncut(state, spec, &reason))
         };
         let reason = self.by_shape.entry(shape).or_insert_with(explained).clone();
+        if reason.ends_with_time()
+            && let Some(limit) = Planned::default().hit_on_all_machines(state, job.tenant, &state.cut_of(spec))
+        {
+            return Some(Arc::new(limit));
+        }
         if *reason != Reason::Soon {
             return Some(reason);
         }

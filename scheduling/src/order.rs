@@ -398,12 +398,23 @@ impl<'a> Order<'a> {
 
 /// All waiting tasks, in the order in which they would start if each had room in its turn.
 pub fn queue(state: &State) -> impl Iterator<Item = QueueKey> + '_ {
-    let mut order = Order::new(state, Position::default());
+    walk(state, Arc::default(), |_| 1)
+}
+
+/// All waiting tasks, as a cycle with this memory looks at them that starts so many tasks of each job.
+pub(crate) fn walk<'a>(
+    state: &'a State,
+    memory: Arc<Memory>,
+    starts: impl Fn(JobId) -> usize + 'a,
+) -> impl Iterator<Item = QueueKey> + 'a {
+    let known = Known { capacity: capacity(state), could_run: &mut |_| true, memory };
+    let mut order = Order::knowing(state, Position::default(), known);
     let most = order.capacity.gpus.iter().max_by_key(|(_, count)| **count).map(|(gpu_type, _)| *gpu_type);
     std::iter::from_fn(move || {
         let key = order.next()?;
-        let takes = shape_of(state, key.task).map(|shape| wants(shape, most)).unwrap_or_default();
-        order.placed(key.tenant, &takes);
+        for _ in 0..starts(key.task.job) {
+            order.placed(key.tenant, &shape_of(state, key.task).map(|shape| wants(shape, most)).unwrap_or_default());
+        }
         Some(key)
     })
 }

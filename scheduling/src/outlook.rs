@@ -6,21 +6,23 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use statemachine::command::{Place, PlacePart};
+use statemachine::account::Amounts;
+use statemachine::command::{Place, PlacePart, Preempt};
 use statemachine::record::{Job, Lease};
 use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
-use statemachine::{JobId, NodeId, State, TaskKey, Token};
+use statemachine::{JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use crate::cache::Cache;
 use crate::cuts::Shelf;
 use crate::cycle::{Cycle, Limits};
 use crate::holding::{ENDLESS_MS, told_end_ms};
 use crate::line::{Memory, standing};
-use crate::order::{is_aged, waiting_task};
+use crate::order::{is_aged, waiting_task, walk};
 use crate::outcome::{Plan, PlannedStart};
 use crate::reason::Reason;
 use crate::recall::{is_in_doubt, recall_after};
+use crate::reprieve::Reprieve;
 
 /// The outlook of one task goes up to its turn, then on to starts to come. Each step takes some hundred nanoseconds.
 pub(crate) const STEPS: Steps = Steps { turn: 1_000_000, starts: 200_000 };
@@ -48,6 +50,10 @@ pub struct Outlook {
     waiting: Vec<(TaskKey, Arc<Reason>)>,
     starts: BTreeMap<TaskKey, u64>,
     placed: BTreeSet<TaskKey>,
+    /// What the cycle knew of the one before.
+    memory: Arc<Memory>,
+    /// The first tasks that may end jobs, if some that run are still safe from that.
+    patient: Vec<TaskKey>,
 }
 
 /// The outlook of one task.
@@ -61,6 +67,10 @@ pub(crate) struct Look {
     pub ahead: Vec<TaskKey>,
     /// The placements before it.
     pub before: Vec<Place>,
+    /// The jobs that end for it, and for tasks before it.
+    pub preempts: Vec<Preempt>,
+    /// What the placements and these preemptions give to each tenant.
+    pub coming: BTreeMap<TenantId, Amounts>,
     /// The later starts of waiting tasks before it, as far as they were found.
     pub later: BTreeMap<TaskKey, PlannedStart>,
     /// The jobs for which machines are kept, up to this one.
@@ -125,7 +135,19 @@ impl Outlook {
                 None => outlook.starts.remove(&task),
             };
         }
+        for task in std::mem::take(&mut outlook.patient).into_iter().filter(|_| steps > 0) {
+            let by_ms = outlook.starts.get(&task).copied().unwrap_or(ENDLESS_MS);
+            let reprieve = Reprieve::of(state, cache, Known { unheard, memory: &memory }, task, by_ms);
+            outlook.starts.extend(reprieve.map(|reprieve| (task, reprieve.start.start_ms)));
+        }
         outlook
+    }
+
+    /// The waiting jobs of this state, or of a slightly newer one, in the order in which the cycle looks at them.
+    pub fn queue(self: Arc<Self>, state: &State) -> impl Iterator<Item = JobId> + '_ {
+        let memory = self.memory.clone();
+        let starts = move |job| self.placed.range(TaskKey::only(job)..=TaskKey { job, index: u32::MAX }).count();
+        walk(state, memory, starts).map(|key| key.task.job)
     }
 
     /// Also returns the tasks for which no machines are kept while others behind them start or have some kept. Their
@@ -134,12 +156,18 @@ impl Outlook {
         let (starts, _) = cycle.estimate(steps, None);
         let promises = cycle.plan.promises();
         let overtaken = cycle.unkept.iter().filter(|(_, before)| *before < promises).map(|(task, _)| *task).collect();
-        let Plan { places, mut reasons, .. } = cycle.plan;
+        let (state, memory) = (cycle.machines.state, cycle.memory.clone());
+        let Plan { places, mut reasons, preempts_from, .. } = cycle.plan;
+        let may_end = |task: &TaskKey| state.jobs.get(&task.job).is_some_and(|job| state.may_preempt(&job.value));
+        let waits = reasons.iter().filter(|(_, reason)| reason.ends_with_time()).map(|(task, _)| *task);
+        let patient = waits.filter(may_end).take(preempts_from.map_or(0, |_| ALONE)).collect();
         reasons.sort_unstable_by_key(|(task, _)| *task);
         let outlook = Self {
             waiting: reasons,
             starts: starts.into_iter().map(|(task, start)| (task, start.start_ms)).collect(),
             placed: places.into_iter().map(|place| place.task).collect(),
+            memory,
+            patient,
         };
         (outlook, overtaken)
     }
@@ -189,7 +217,8 @@ impl Look {
         let mut cycle = cycle.run(&limits, Some(task));
         let (mut starts, cut_short) = cycle.estimate(steps.starts, Some(task));
         let steps = cycle.steps;
-        let Plan { mut places, mut reasons, planned_starts, .. } = cycle.plan;
+        let coming = cycle.coming.by_tenant().clone();
+        let Plan { mut places, mut reasons, planned_starts, preempts, .. } = cycle.plan;
         let placed = places.pop_if(|place| place.task == task);
         let reason = reasons.pop_if(|(last, _)| *last == task).map(|(_, reason)| reason);
         Self {
@@ -198,6 +227,8 @@ impl Look {
             start: starts.remove(&task),
             ahead: reasons.into_iter().map(|(task, _)| task).collect(),
             before: places,
+            preempts,
+            coming,
             later: starts,
             kept_for: planned_starts.into_iter().map(|start| start.task.job).collect(),
             steps,

@@ -3,6 +3,9 @@
 //!
 //! Waiting jobs that are soon over change nothing: a start that they delay by some minutes still comes. Were no machine
 //! kept for it, a job without a time limit could take one for ever.
+//!
+//! A tenant takes again no more GPUs than its waiting jobs ask for. Once GPUs idle for a job, it counts only if these would
+//! fill all that it uses of its guarantee: a single job that borrows must not take the machines that were kept.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,8 +47,10 @@ pub(crate) struct Owed<'a> {
     above: BTreeMap<TenantId, TenantId>,
     /// GPU time in ms that the waiting jobs of each of `tenants` take.
     work: BTreeMap<TenantId, u128>,
-    /// What a task of each of these jobs adds to the work of which tenant.
-    jobs: BTreeMap<JobId, (TenantId, u128)>,
+    /// The GPUs that they ask for.
+    wants: BTreeMap<TenantId, u32>,
+    /// What a task of each of these jobs adds to the work and the GPUs of which tenant.
+    jobs: BTreeMap<JobId, (TenantId, u128, u32)>,
     /// How many placements, preemptions and planned starts were read of the plan.
     read: (usize, usize, usize),
 }
@@ -76,15 +81,18 @@ impl<'a> Owed<'a> {
         let all = state.index.queue.range(QueueKey::first_of(waiting)..).map(|(key, ())| key);
         let jobs: Vec<JobId> =
             all.take_while(|key| key.tenant == waiting).take(LOOKS + 1).map(|key| key.task.job).collect();
-        let mut work = if jobs.len() > LOOKS { MANY } else { 0 };
+        let (mut work, mut wants) = if jobs.len() > LOOKS { (MANY, u32::MAX) } else { (0, 0) };
         for id in jobs {
             let Some(job) = state.jobs.get(&id).map(|job| &job.value) else { continue };
             let (of_task, tasks) = (gpu_ms(job), job.array().map_or(1, |(array, progress)| progress.left(array)));
-            self.jobs.insert(id, (guaranteed, of_task));
+            self.jobs.insert(id, (guaranteed, of_task, job.spec.shape.gpus()));
+            wants = wants.saturating_add(job.spec.shape.gpus().saturating_mul(tasks));
             work = work.saturating_add(of_task * u128::from(tasks));
         }
         let sum = self.work.entry(guaranteed).or_default();
         *sum = sum.saturating_add(work);
+        let sum = self.wants.entry(guaranteed).or_default();
+        *sum = sum.saturating_add(wants);
     }
 
     /// Takes out the tasks that the plan has started, made room for or kept machines for since: what these take is known.
@@ -94,10 +102,11 @@ impl<'a> Owed<'a> {
         let claimed = plan.preempts[preempts..].iter().map(|made| made.task);
         let planned = plan.planned_starts[starts..].iter().map(|start| start.task);
         for TaskKey { job, .. } in placed.chain(claimed).chain(planned) {
-            if let Some((tenant, of_task)) = self.jobs.get(&job)
+            if let Some((tenant, of_task, gpus)) = self.jobs.get(&job)
                 && let Some(work) = self.work.get_mut(tenant)
             {
                 *work = work.saturating_sub(*of_task);
+                self.wants.entry(*tenant).and_modify(|wants| *wants = wants.saturating_sub(*gpus));
             }
         }
         self.read = (plan.places.len(), plan.preempts.len(), plan.planned_starts.len());
@@ -123,12 +132,14 @@ impl<'a> Owed<'a> {
         self.work.get(&id).is_some_and(|work| *work > u128::from(due) * u128::from(LASTING_MS))
     }
 
-    /// What the others use. `None` if there are none, or if the job is within a guarantee itself.
+    /// What the others use. `None` if there are none, or if the job is within a guarantee itself. `is_promised`: GPUs
+    /// idle for it.
     pub fn rivals(
         &self,
         state: &State,
         (tenant, shape): (TenantId, &Shape),
         planned: &BTreeMap<TenantId, Amounts>,
+        is_promised: bool,
     ) -> Option<Rivals<'_>> {
         if self.tenants.is_empty() || shape.gpus() == 0 || is_owed(state, (tenant, shape), planned) {
             return None;
@@ -137,7 +148,10 @@ impl<'a> Owed<'a> {
         for (id, other, used) in self.others(state, tenant, planned) {
             for (gpu_type, guaranteed) in &other.policy.guaranteed {
                 let gpus = used.of_type(*gpu_type);
-                uses.insert((id, *gpu_type), Uses { gpus, due: gpus.min(*guaranteed) });
+                let (due, wants) = (gpus.min(*guaranteed), self.wants.get(&id).copied().unwrap_or(0));
+                if !is_promised || wants >= due {
+                    uses.insert((id, *gpu_type), Uses { gpus, due, wants });
+                }
             }
         }
         (!uses.is_empty()).then(|| Rivals { above: &self.above, uses, free: BTreeMap::new() })
@@ -155,6 +169,8 @@ fn gpu_ms(job: &Job) -> u128 {
 struct Uses {
     gpus: u32,
     due: u32,
+    /// What its waiting jobs ask for.
+    wants: u32,
 }
 
 /// The tenants whose jobs go before one job, with what is left to them beside it.
@@ -195,7 +211,7 @@ impl Rivals<'_> {
         let of_type = self.uses.iter().filter(|((_, other), _)| *other == gpu_type);
         let lacks = of_type.map(|((tenant, _), uses)| {
             let lost = lost.get(tenant).copied().unwrap_or(0);
-            uses.due.saturating_sub(uses.gpus.saturating_sub(lost))
+            uses.due.saturating_sub(uses.gpus.saturating_sub(lost)).min(uses.wants)
         });
         let lacks = lacks.fold(0, u32::saturating_add);
         (lacks <= free).then_some(Taken { gpu_type, lost, free })

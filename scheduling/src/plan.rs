@@ -30,7 +30,7 @@ use statemachine::selector::Selector;
 use statemachine::settings::OrderBy;
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::state::QueueKey;
-use statemachine::{GpuTypeId, NodeId, State, TaskKey, Token};
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, Token};
 
 use crate::bottleneck::bottleneck;
 pub use crate::cache::Cache;
@@ -171,7 +171,8 @@ impl<'a> Cycle<'a> {
         // What a planned start needs of the tenant's limit, not what is used now, keeps it from starting.
         let mut leaves_too_little = false;
         let mut placed_as = |size: &'a Shape| {
-            if let Some(reason) = self.planned.hit_by_shape(state, tenant, size) {
+            let of_types = || self.planned.hit_by_types(state, tenant, size, self.cache.fleet.capacity());
+            if let Some(reason) = self.planned.hit_by_shape(state, tenant, size).or_else(of_types) {
                 return Some(Err(Arc::new(reason)));
             }
             let failed = self.failed.get(&Ask::new(self.machines.inside(), size));
@@ -217,7 +218,7 @@ impl<'a> Cycle<'a> {
                         } else if let Reason::Quota { hit, .. } = &*reason
                             && !leaves_too_little
                         {
-                            self.keep_allowance(job, shape, hit);
+                            self.keep_allowance(task, job, shape, hit);
                         }
                         told_to(state, job, self.cuts.told(state, spec, reason))
                     }
@@ -461,13 +462,13 @@ impl<'a> Cycle<'a> {
     }
 
     /// Keeps room under its tenant's limit for a job that this holds back, from the time on at which it can start.
-    fn keep_allowance(&mut self, job: &Job, shape: &Shape, hit: &QuotaHit) {
+    fn keep_allowance(&mut self, task: TaskKey, job: &Job, shape: &Shape, hit: &QuotaHit) {
         // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
         if hit.asks < 2 || is_never(hit) || self.machines.hasty || !self.allowances.is_first(hit.tenant) {
             return;
         }
         let state = self.machines.state;
-        let Some(start) = self.find_start(job, shape, true) else { return };
+        let Some(start) = self.find_start((task.job, job), shape, true) else { return };
         let takes = state.amounts_of(start.parts.iter().map(PlacePart::takes));
         let of_job = (job.tenant, &takes);
         let within_ms = self.allowances.within_ms(state, of_job, &self.planned, &mut self.steps);
@@ -499,7 +500,7 @@ impl<'a> Cycle<'a> {
         is_planned: bool,
     ) -> Result<PlannedStart, Option<u64>> {
         let state = self.machines.state;
-        let Some(start) = self.find_start(job, shape, is_planned) else { return Err(None) };
+        let Some(start) = self.find_start((task.job, job), shape, is_planned) else { return Err(None) };
         if is_planned && !is_kept(state, job, &start) {
             return Err(Some(start.at_ms));
         }
@@ -513,7 +514,7 @@ impl<'a> Cycle<'a> {
     }
 
     /// The earliest time at which machines have room for the job, and these machines.
-    fn find_start(&mut self, job: &Job, shape: &Shape, is_planned: bool) -> Option<Start> {
+    fn find_start(&mut self, (id, job): (JobId, &Job), shape: &Shape, is_planned: bool) -> Option<Start> {
         let (state, spec) = (self.machines.state, &job.spec);
         let from_ms = self.licenses.free_from(&self.machines, spec, &mut self.steps)?;
         let from_ms = self.first_before(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
@@ -524,7 +525,9 @@ impl<'a> Cycle<'a> {
         owed.follow(&self.plan);
         // The optimistic estimate lets all that runs end.
         let is_hasty = self.machines.hasty;
-        let mut rivals = owed.rivals(state, (job.tenant, shape), self.planned.by_tenant()).filter(|_| !is_hasty);
+        let is_promised = self.memory.is_promised(id);
+        let mut rivals =
+            owed.rivals(state, (job.tenant, shape), self.planned.by_tenant(), is_promised).filter(|_| !is_hasty);
         if let Some(rivals) = rivals.as_mut().filter(|_| is_planned) {
             // An estimate comes after the cycle, which has given them what is free.
             self.cache.fleet.follow(&self.machines);

@@ -3,6 +3,9 @@
 //!
 //! A task on one machine that only its own tenant's limit holds back ends other jobs of that tenant.
 //!
+//! A guarantee first takes what other tenants have beyond theirs. Only if that is not enough does it end a job that borrows
+//! and leaves its tenant with less than is guaranteed.
+//!
 //! A task on one machine gets the set of victims that loses least on any machine: by branch and bound, for up to
 //! `SEARCH` sets a machine, then any set without a needless victim. A gang takes machines one by one, each with the
 //! least added loss, and then spares needless victims, the costliest first. A gang that must be in one domain is tried
@@ -15,7 +18,7 @@ use statemachine::account::Amounts;
 use statemachine::command::{PlacePart, Preempt};
 use statemachine::domain::Path;
 use statemachine::fit;
-use statemachine::preemption::{Headroom, Rights};
+use statemachine::preemption::{Headroom, Reach, Rights};
 use statemachine::record::{Alloc, Lease, Node, NodeAdmin, PartState};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::{GpuTypeId, NodeId, State, TaskKey, TenantId, Token};
@@ -203,9 +206,6 @@ pub(crate) fn make_room(
             spared,
             cost,
         };
-        if !search.may_end_any(steps) {
-            continue;
-        }
         let Some((cost, preempt)) = search.run(cache, steps) else { continue };
         // Of equal types the one that the job prefers.
         if best.as_ref().is_none_or(|(least, _)| cost < *least) {
@@ -233,6 +233,24 @@ fn asks(shape: &Shape, gpu_type: Option<GpuTypeId>) -> Amounts {
 
 impl Search<'_, '_> {
     fn run(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
+        let found = self.reaching(Reach::Surplus, cache, steps);
+        if found.is_some() || !self.rights.takes_borrowed() {
+            return found;
+        }
+        let found = self.reaching(Reach::Any, cache, steps);
+        if found.is_some() || self.spared.is_empty() {
+            return found;
+        }
+        // The cheapest sets could not end together. Those that borrow always can.
+        self.reaching(Reach::Borrowed, cache, steps)
+    }
+
+    fn reaching(&mut self, reach: Reach, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
+        self.rights.set_reach(reach);
+        self.spared.clear();
+        if !self.may_end_any(steps) {
+            return None;
+        }
         for _ in 0..TRIES {
             let found = if self.shape.nodes == 1 { self.one(cache, steps) } else { self.gang(cache, steps) }?;
             match self.protected_among(&found) {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::{Amounts, QuotaHit, Resource, Tenant};
 use statemachine::command::PlacePart;
+use statemachine::fit;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, State, TenantId};
 
@@ -62,7 +63,50 @@ impl Planned {
         };
         hit.map(|hit| reason(state, hit))
     }
+
+    /// The limit that a gang which takes any type of GPUs exceeds with each type of the `capacity`.
+    pub fn hit_by_types(&self, state: &State, tenant: TenantId, shape: &Shape, capacity: &Amounts) -> Option<Reason> {
+        if shape.gpus() == 0 || !shape.gpu_types.is_empty() || shape.mix_types || !is_bounded(state, tenant) {
+            return None;
+        }
+        let types = capacity.gpus.keys().filter(|gpu_type| shape.accepts(**gpu_type));
+        self.hit_by_all(state, tenant, types.map(|gpu_type| (Some(*gpu_type), shape.gpus(), 0, 0)))
+    }
+
+    /// The limit that the gang exceeds on each of the machines that have its GPUs, with the cores and memory that it gets there.
+    pub fn hit_on_all_machines(&self, state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {
+        if shape.mix_types || !is_bounded(state, tenant) {
+            return None;
+        }
+        let mut seen = BTreeSet::new();
+        let nodes = state.nodes.iter().map(|(_, node)| &node.value).filter(|node| shape.allows(node));
+        let ways = nodes.flat_map(|node| {
+            let (cores, mem_mib) = fit::request_on(node, shape);
+            let (cores, mem_mib) =
+                (cores.saturating_mul(shape.nodes.into()), mem_mib.saturating_mul(shape.nodes.into()));
+            let has = move |of: &GpuTypeId| fit::present_gpus(node, &[*of]).count_ones() >= shape.gpus_per_node();
+            let types: Vec<Option<GpuTypeId>> = match shape.gpus() {
+                0 => vec![None],
+                _ => fit::acceptable_types(node, shape).into_iter().filter(has).map(Some).collect(),
+            };
+            types.into_iter().map(move |gpu_type| (gpu_type, shape.gpus(), cores, mem_mib))
+        });
+        self.hit_by_all(state, tenant, ways.filter(|way| seen.insert(*way)))
+    }
+
+    /// `None` if one of these ways to run is within all limits. Of the limits one that time lifts, if there is one.
+    fn hit_by_all(&self, state: &State, tenant: TenantId, ways: impl Iterator<Item = Way>) -> Option<Reason> {
+        let hit = |(gpu_type, gpus, cores, mem_mib): Way| {
+            let asks = Amounts { gpus: gpu_type.map(|of| (of, gpus)).into_iter().collect(), cores, mem_mib };
+            never_within(state, tenant, &asks).or_else(|| state.quota_hit(tenant, &asks, &self.0))
+        };
+        let hits: Option<Vec<QuotaHit>> = ways.map(hit).collect();
+        hits?.into_iter().min_by_key(is_never).map(|hit| reason(state, hit))
+    }
 }
+
+/// What a gang takes in all: the type and number of its GPUs, cores, and MiB.
+type Way = (Option<GpuTypeId>, u32, u32, u64);
 
 /// The limit that a gang which takes any type of GPUs exceeds with each type that the machines have.
 pub(crate) fn never_with_any_type(state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {

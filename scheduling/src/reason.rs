@@ -34,6 +34,8 @@ pub enum Reason {
         others: u32,
         /// Machines of its --nodelist that were removed since it was submitted.
         gone: Vec<String>,
+        /// What the selected machines are too small for, in words; empty if they are only too few.
+        short: Box<str>,
     },
     /// The job has an image: so many machines that run containers could run it, and so many others.
     Containers {
@@ -392,6 +394,7 @@ impl Reason {
             Reason::Constraint { gone, .. } if !gone.is_empty() => {
                 return "submit it again with machines that are there: ares nodes";
             }
+            Reason::Constraint { short, .. } if !short.is_empty() => return "ask for less, or choose other machines",
             Reason::CoresBusy { needs, .. } if needs.gpus == 0 => {
                 return "wait, or ask for fewer --cores; jobs with GPUs hold all cores beside them, unless their --cores says less";
             }

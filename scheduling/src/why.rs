@@ -4,39 +4,38 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use statemachine::account::{Amounts, QuotaHit};
+use statemachine::account::{QuotaHit, Resource};
 use statemachine::command::Place;
 use statemachine::fit;
 use statemachine::people::few;
-use statemachine::preemption::Rights;
-use statemachine::record::{Claim, Counts, Gpu, GpuHealth, Job, Lease, Node, NodeAdmin, Part, Phase};
+use statemachine::record::{Claim, Counts, Gpu, GpuHealth, Job, Lease, Node, NodeAdmin, Part};
 use statemachine::spec::Shape;
-use statemachine::{JobId, NodeId, State, TaskKey, TenantId, Token};
+use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use crate::cache::Cache;
 pub use crate::changes::Change;
 use crate::changes::{self, changes};
 use crate::detour::Detour;
-use crate::earlier::{Earlier, overtook};
+use crate::earlier::Earlier;
 use crate::earliest;
+use crate::entitled::Waiting;
 use crate::explain::reason_with;
-use crate::holding::{self, told_end_ms};
+use crate::holding::{self, ENDLESS_MS, told_end_ms};
 use crate::line::Memory;
 use crate::order::{is_aged, waiting_task};
 use crate::outcome::PlannedStart;
 use crate::outlook::{Known, Look, STEPS, Start};
-use crate::owed::{Owed, is_owed};
+use crate::owed::Owed;
 use crate::plan::is_kept;
 use crate::precedence;
-use crate::quota::never_with_any_type;
+use crate::quota::{Planned, never_with_any_type};
 use crate::reason::{Best, Reason, is_never, span};
 use crate::recall::recall;
+use crate::reprieve::Reprieve;
 use crate::turnabout::turnabout;
 
 /// Most holders that are named, the largest first.
 const HOLDERS: usize = 16;
-/// Most jobs of which the answer tells when they make room.
-const SPARED: usize = 3;
 /// Most machines out of service that are told with their reason.
 const OUT_OF_SERVICE: usize = 3;
 /// Most tenants that are named.
@@ -96,25 +95,42 @@ pub fn why_after(
     // The planner remembers for which jobs it keeps machines.
     let memory = last.unwrap_or_else(|| recall(state, cache, unheard));
     let known = Known { unheard, memory: &memory };
-    let look = Look::at(state, cache, known, task, (STEPS, false));
-    let reason = match (&look.placed, &look.reason) {
+    let (mut look, shape) = (Look::at(state, cache, known, task, (STEPS, false)), state.cut_of(&job.spec));
+    let reason = match (&look.placed, look.reason.clone()) {
         (Some(_), _) => Arc::new(Reason::Soon),
         (None, Some(reason)) => {
-            never_with_any_type(state, job.tenant, &state.cut_of(&job.spec)).map_or_else(|| reason.clone(), Arc::new)
+            // The planner learns of some limits only once it has found room.
+            let busy = reason.ends_with_time();
+            let on_all = || busy.then(|| Planned::default().hit_on_all_machines(state, job.tenant, &shape)).flatten();
+            let limit = never_with_any_type(state, job.tenant, &shape).or_else(on_all);
+            look.start.take_if(|_| limit.is_some());
+            limit.map_or(reason, Arc::new)
         }
         // Its turn did not come within the steps.
         (None, None) => Arc::new(reason_with(state, cache, task, unheard)?),
     };
+    let by_ms = look.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms);
+    let reprieve = reason.ends_for_room().then(|| Reprieve::of(state, cache, known, task, by_ms)).flatten();
+    if let Some(reprieve) = &reprieve {
+        look.start = Some(reprieve.start.clone());
+    }
     let latest = look.start();
     let soonest = match latest {
         Start::Now => Start::Now,
         _ if reason.outlasts_jobs() => Start::Unknown,
         _ => Look::at(state, cache, known, task, (STEPS, true)).start(),
     };
-    let outranked = outranked(state, cache, known, (task, job), (&look, &reason));
+    let outranked =
+        if reprieve.is_some() { None } else { outranked(state, cache, known, (task, job), (&look, &reason)) };
     // Then the holders are those of the start that it would have without the guarantees of others.
     let alone = outranked.as_ref().map(|(_, alone)| alone).filter(|alone| alone.placed.is_none());
-    let mut holders = holders((state, unheard), (task, job), alone.unwrap_or(&look), &reason);
+    let mut holders = match &reprieve {
+        Some(reprieve) => {
+            let victims = reprieve.victims.iter().filter_map(|token| state.leases.get(token));
+            victims.flat_map(|lease| of_lease((state, unheard), &lease.value)).collect()
+        }
+        None => holders((state, unheard), (task, job), alone.unwrap_or(&look), &reason),
+    };
     let kept = match state.claims.get(&task) {
         Some(claim) => silent(state, unheard, claim),
         None if outranked.is_some() => None,
@@ -129,7 +145,10 @@ pub fn why_after(
     };
     let earlier = Earlier::of(state, (task, job), &look);
     let is_outranked = outranked.is_some();
+    let waiting = Waiting { state, unheard, task, job, shape: &shape, look: &look };
     let mut assumes: Vec<String> = outranked.into_iter().map(|(told, _)| told).collect();
+    assumes.extend(waiting.told(&reason, reprieve.as_ref()));
+    assumes.extend(reprieve.iter().flat_map(|reprieve| reprieve.told(state)));
     assumes.extend(assumptions(state, (task, job), (&look, &earlier), &holders));
     assumes.extend(detour.filter(|detour| !detour.is_in(&reason)).map(|detour| detour.to_string()));
     if look.start.is_some() && ends_with_time && !is_outranked {
@@ -142,24 +161,24 @@ pub fn why_after(
     if let Some(more) = holders.len().checked_sub(HOLDERS).filter(|more| *more > 0) {
         assumes.push(format!("{more} more jobs have what it waits for, beside the {HOLDERS} that are named"));
     }
-    assumes.extend(behind(state, &look, &holders));
+    let untold = || (ends_with_time && !is_outranked).then(|| untold(&look)).flatten();
+    assumes.extend(behind(state, &look, &holders).or_else(untold));
     if ends_with_time {
         assumes.extend(earlier.other_tenant(state, &memory, job));
         assumes.extend(earlier.after_turn(state, (task, job)));
         assumes.extend(earlier.overtaking(state, &memory, (task, job)));
         let last = last_to_end(&holders).filter(|_| !is_outranked);
-        assumes.extend(last.and_then(|runs| overtook(state, (task, job), runs)));
+        assumes.extend(waiting.overtaken_by(last));
+        let last = last.filter(|_| reprieve.is_none());
         let turn =
             last.and_then(|last| turnabout(state, cache, known, (task, job), (&look, &earlier), (last, &holders)));
         assumes.extend(turn);
         assumes.extend(ends_none(state, job, &holders));
-        assumes.extend(exceeds(state, job, &holders));
     }
     assumes.extend(out_of_service((state, unheard), job, &reason, &changes));
     holders.truncate(HOLDERS);
     assumes.extend(kept);
     assumes.extend(with_containers(state, job));
-    assumes.extend(spared(state, (task, job), &holders).into_iter().take(SPARED));
     Some(Why { reason, holders, soonest, latest, assumes, placed: look.placed, changes })
 }
 
@@ -356,7 +375,12 @@ fn of_tenant((state, unheard): (&State, &BTreeSet<NodeId>), hit: &QuotaHit) -> V
         let tenant = state.jobs.get(&job).map(|job| job.value.tenant);
         tenant.is_some_and(|tenant| state.tenant_chain(tenant).any(|(id, _)| id == hit.tenant))
     };
-    let leases = state.leases.iter().filter(|(_, lease)| belongs(lease.value.task.job));
+    let counts = |lease: &Lease| match hit.what {
+        Resource::Gpus => !lease.amounts.gpus.is_empty(),
+        Resource::GpusOf(gpu_type) => lease.amounts.of_type(gpu_type) > 0,
+        Resource::Cores | Resource::MemMib => true,
+    };
+    let leases = state.leases.iter().filter(|(_, lease)| counts(&lease.value) && belongs(lease.value.task.job));
     leases.flat_map(|(_, lease)| of_lease((state, unheard), &lease.value)).collect()
 }
 
@@ -410,6 +434,15 @@ fn behind(state: &State, look: &Look, holders: &[Holder]) -> Option<String> {
     Some(format!("behind job {first} ({gpus}no time limit), which goes first: no latest start can be told"))
 }
 
+/// Why no start was found, where no single job or tenant is the cause.
+fn untold(look: &Look) -> Option<String> {
+    let why = match look.cut_short || look.reason.is_none() {
+        true => "too many jobs wait before it",
+        false => "what it needs goes to other jobs or a reservation first, with no known end",
+    };
+    (look.placed.is_none() && look.start.is_none()).then(|| format!("no latest start can be told: {why}"))
+}
+
 /// Names the tenants whose jobs go before this one on what is guaranteed to them, if that is why no machines are kept for
 /// it: without these guarantees it would start sooner. The outlook is the one without them.
 fn outranked(
@@ -428,7 +461,8 @@ fn outranked(
     }
     let mut equal = state.clone();
     for (id, ..) in &others {
-        equal.tenants.update(id, |tenant| tenant.policy.guaranteed.clear());
+        // Not removed: room that is being made for their jobs keeps its known end.
+        equal.tenants.update(id, |tenant| tenant.policy.guaranteed.values_mut().for_each(|most| *most = 0));
     }
     let start_ms = |look: &Look| look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
     let alone = Look::at(&equal, cache, known, task, (STEPS, false));
@@ -546,56 +580,9 @@ fn ends_none(state: &State, job: &Job, holders: &[Holder]) -> Option<String> {
     ends_none.then(|| "no job ends for it, since none that runs has a priority with --preemptible".to_owned())
 }
 
-/// Says that no job ends for this one, because its tenant would exceed a guarantee of which it has something left.
-fn exceeds(state: &State, job: &Job, holders: &[Holder]) -> Option<String> {
-    let shape = &*state.cut_of(&job.spec);
-    if state.meta.settings.planning.preemptions == 0 || is_owed(state, (job.tenant, shape), &BTreeMap::new()) {
-        return None;
-    }
-    let is_others = |holder: &Holder, id: TenantId| {
-        let tenant = state.jobs.get(&holder.job).map(|job| job.value.tenant);
-        !holder.waits && tenant.is_some_and(|tenant| state.tenant_chain(tenant).all(|(above, _)| above != id))
-    };
-    let mut above =
-        state.tenant_chain(job.tenant).filter(|(id, _)| holders.iter().any(|holder| is_others(holder, *id)));
-    above.find_map(|(_, tenant)| {
-        let mut guaranteed = tenant.policy.guaranteed.iter().filter(|(gpu_type, _)| shape.accepts(**gpu_type));
-        let (gpu_type, most) = guaranteed.find(|(gpu_type, most)| tenant.used.of_type(**gpu_type) < **most)?;
-        let asks = tenant.used.of_type(*gpu_type).saturating_add(shape.gpus());
-        let (name, gpu_type) = (&tenant.name, state.gpu_type_name(*gpu_type));
-        Some(format!("no job ends for it: {name} would use {asks} of {most} guaranteed {gpu_type}"))
-    })
-}
-
 /// Names a silent machine on which room was made for the job.
 fn silent(state: &State, unheard: &BTreeSet<NodeId>, claim: &Claim) -> Option<String> {
     let node = claim.parts.iter().map(|part| part.node).find(|node| unheard.contains(node))?;
     let name = &state.nodes.get(&node)?.value.name;
     Some(format!("{name} is silent: unless it comes back soon, room is made on another machine"))
-}
-
-/// When jobs make room for this one that are still protected from that.
-fn spared(state: &State, (task, job): (TaskKey, &Job), holders: &[Holder]) -> Vec<String> {
-    let shape = state.cut_of(&job.spec);
-    let mut open = state.clone();
-    (open.meta.settings.planning.min_run_ms, open.meta.settings.planning.preemptions) = (0, u32::MAX);
-    let told = |holder: &Holder| {
-        let record = &state.tasks.get(&TaskKey::only(holder.job)).filter(|_| !holder.waits)?.value;
-        let Phase::Leased { token } = record.phase else { return None };
-        let lease = &state.leases.get(&token)?.value;
-        let until_ms = state.protected_until_ms(lease)?;
-        let gpu_type = lease.amounts.gpus.keys().find(|gpu_type| shape.accepts(**gpu_type));
-        let asks = Amounts { gpus: gpu_type.map(|of| (*of, shape.gpus())).into_iter().collect(), ..Amounts::default() };
-        Rights::new(&open, task, &asks, &BTreeMap::new())?.against(token).ok()?;
-        let made = match record.displaced {
-            0 => String::new(),
-            1 => "has made room once and ".to_owned(),
-            made => format!("has made room {made} times and "),
-        };
-        let in_ms = until_ms.saturating_sub(state.meta.clock_ms);
-        let least_ms = until_ms.saturating_sub(lease.started_ms.unwrap_or(lease.granted_ms));
-        let safe = format!("it {made}is safe until its attempt has run {}", span(least_ms));
-        Some(format!("job {} makes room for it in {}: {safe}", holder.job, span(in_ms)))
-    };
-    if state.may_preempt(job) { holders.iter().filter_map(told).collect() } else { Vec::new() }
 }

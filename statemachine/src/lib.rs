@@ -11,6 +11,7 @@ pub mod apply;
 pub mod array;
 mod attached;
 pub mod audit;
+pub mod borrowed;
 pub mod check;
 pub mod command;
 mod ctx;

@@ -7,14 +7,17 @@
 //! - A tenant within its guarantee ends jobs of tenants that borrow.
 //! - A job whose turn it is ends jobs that have had theirs (`turns`).
 //!
-//! No tenant is taken below its guarantee, each attempt may run for a least time, and preemptions of one job are
+//! No tenant is taken below its guarantee, but from feature level 2 on another tenant's guarantee ends any job that
+//! borrows ([`Borrowed`]). Each attempt may run for a least time, and preemptions of one job are
 //! limited. A job may not end a job that recently preempted it, as far back as its attempts are remembered: otherwise
 //! the two could preempt each other in turn when the other's tenant borrows.
 
 use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::account::QuotaHit;
+use crate::borrowed::Borrowed;
 use crate::command::{Code, Place, PlacePart, Rejection, decided, stale};
 use crate::fit::{self, cores_of};
 use crate::id::*;
@@ -83,6 +86,17 @@ pub enum Ground {
     Turn,
 }
 
+/// Which leases of tenants with a guarantee a task takes that has a guarantee itself. `apply` accepts `Any`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    /// Those without which their tenant still has its guarantee.
+    Surplus,
+    /// Those that borrow. All of them may end together.
+    Borrowed,
+    /// Both.
+    Any,
+}
+
 /// What a waiting task may do to leases. Chosen victims are counted, as they affect what else may end.
 #[derive(Clone, Debug)]
 pub struct Rights<'a> {
@@ -99,6 +113,11 @@ pub struct Rights<'a> {
     made_room_for: Vec<JobId>,
     /// What each tenant loses by the victims counted so far.
     leaving: BTreeMap<TenantId, Amounts>,
+    /// These victims.
+    counted: BTreeSet<Token>,
+    /// Which of the other leases borrow, once that is asked.
+    borrowed: OnceCell<Borrowed>,
+    reach: Reach,
 }
 
 impl<'a> Rights<'a> {
@@ -126,10 +145,32 @@ impl<'a> Rights<'a> {
         let rows = state.tasks.get(&task).into_iter().flat_map(|task| &task.value.attempts);
         let made_room_for = rows.filter_map(|row| row.preemptor).collect();
         let (priority, leaving) = (job.spec.priority, BTreeMap::new());
-        let mut rights = Self { state, priority, by_class, by_turn, chain, reclaims_for, made_room_for, leaving };
+        let (counted, borrowed, reach) = (BTreeSet::new(), OnceCell::new(), Reach::Any);
+        let mut rights = Self {
+            state,
+            priority,
+            by_class,
+            by_turn,
+            chain,
+            reclaims_for,
+            made_room_for,
+            leaving,
+            counted,
+            borrowed,
+            reach,
+        };
         let victims = state.claims.iter().flat_map(|(_, claim)| &claim.victims);
         victims.for_each(|victim| rights.count(*victim));
         Some(rights)
+    }
+
+    /// The task may end jobs that borrow, even if their tenants then use less than their guarantees.
+    pub fn takes_borrowed(&self) -> bool {
+        self.reclaims_for.is_some() && self.state.meta.level >= 2
+    }
+
+    pub fn set_reach(&mut self, reach: Reach) {
+        self.reach = reach;
     }
 
     /// The ground on which the task may end this lease, in addition to the victims counted so far.
@@ -156,17 +197,26 @@ impl<'a> Rights<'a> {
         if self.made_room_for.contains(&lease.task.job) {
             return Err(Protection::MadeRoomForIt);
         }
-        let keeps = below().all(|(id, tenant)| self.keeps_guarantee(id, tenant, &lease.amounts));
-        if keeps { Ok(ground) } else { Err(Protection::Guarantee) }
-    }
-
-    fn keeps_guarantee(&self, id: TenantId, tenant: &Tenant, loses: &Amounts) -> bool {
-        let leaving = |gpu_type| self.leaving.get(&id).map_or(0, |amounts| amounts.of_type(gpu_type));
-        loses.gpus.iter().all(|(gpu_type, count)| {
-            let left = tenant.used.of_type(*gpu_type).saturating_sub(leaving(*gpu_type));
-            left >= tenant.policy.guaranteed.get(gpu_type).copied().unwrap_or(0).saturating_add(*count)
-                || !tenant.policy.guaranteed.contains_key(gpu_type)
-        })
+        let of_types = |(id, tenant)| lease.amounts.gpus.iter().map(move |(of, count)| (id, tenant, *of, *count));
+        let loses = || below().flat_map(of_types);
+        let keeps = |(id, tenant, gpu_type, count): (TenantId, &Tenant, GpuTypeId, u32)| {
+            let Some(guaranteed) = tenant.policy.guaranteed.get(&gpu_type) else { return true };
+            let leaving = self.leaving.get(&id).map_or(0, |amounts| amounts.of_type(gpu_type));
+            let left = tenant.used.of_type(gpu_type).saturating_sub(leaving);
+            self.reach != Reach::Borrowed && left >= guaranteed.saturating_add(count)
+        };
+        if loses().all(keeps) {
+            return Ok(ground);
+        }
+        let reclaims = self.takes_borrowed() && self.reclaims_for.is_some_and(|tenant| !is_above(tenant));
+        if !reclaims || self.reach == Reach::Surplus {
+            return Err(Protection::Guarantee);
+        }
+        // A turn is no ground for this, so it does not lift the limit on preemptions either.
+        state.may_make_room(lease)?;
+        let borrowed = self.borrowed.get_or_init(|| Borrowed::without(state, &self.counted));
+        let may_lose = loses().all(|loss| keeps(loss) || borrowed.has(token, loss.0, loss.2));
+        if may_lose { Ok(Ground::Reclaim) } else { Err(Protection::Guarantee) }
     }
 
     /// Counts a chosen victim.
@@ -175,6 +225,11 @@ impl<'a> Rights<'a> {
         let Some(job) = self.state.jobs.get(&lease.value.task.job) else { return };
         for (id, _) in self.state.tenant_chain(job.value.tenant) {
             self.leaving.entry(id).or_default().add(&lease.value.amounts);
+        }
+        self.counted.insert(token);
+        // What it had of a guarantee goes to younger leases.
+        if self.borrowed.get().is_some_and(|borrowed| borrowed.is_covered(token)) {
+            self.borrowed.take();
         }
     }
 }

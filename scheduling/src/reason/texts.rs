@@ -14,8 +14,9 @@ impl fmt::Display for Reason {
             Reason::NoNodes => f.write_str("no machine has joined the cluster"),
             Reason::NoSuchGpuType { wanted, present } => no_such_type(f, wanted, present),
             Reason::Never { needs, lack } => never(f, needs, lack),
-            Reason::Constraint { needs, text, able, others, gone } if gone.is_empty() => {
-                write!(f, "needs {needs} by {text}; {able} of these could run it, {others} of the others")
+            Reason::Constraint { needs, text, able, others, gone, short } if gone.is_empty() => {
+                write!(f, "needs {needs} by {text}; {able} of these could run it, {others} of the others")?;
+                if short.is_empty() { Ok(()) } else { write!(f, "; {short}") }
             }
             Reason::Constraint { needs, text, gone, .. } => {
                 if needs.allowed.is_none_or(|(allowed, _)| allowed > 0) {

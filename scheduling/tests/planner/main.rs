@@ -5,6 +5,7 @@ mod cache;
 mod cuts;
 mod devices;
 mod domains;
+mod entitled;
 mod friday;
 mod guarantees;
 mod machines;

@@ -231,6 +231,20 @@ fn a_tenant_takes_its_guarantee_back_from_who_borrows_and_never_what_is_anothers
 }
 
 #[test]
+fn a_guarantee_ends_a_job_that_borrows_though_its_tenant_falls_below_its_own() {
+    let (mut world, node) = site();
+    tenant(&mut world, "a", 2);
+    tenant(&mut world, "b", 2);
+    let of = |tenant: &str, class: &str, gpus| SubmitJob { tenant: tenant.into(), ..of(class, gpus) };
+    let (_, large) = start(&mut world, node, of("b", "low", 4));
+    let urgent = world.submit(of("default", "top", 1));
+    let refused = world.preempt(urgent, &[large], &[node]);
+    assert_eq!(World::code(&refused), Some(Code::VictimProtected), "a priority may not: {refused:?}");
+    let own = world.submit(of("a", "", 1));
+    assert!(matches!(world.preempt(own, &[large], &[node]), Outcome::Done(_)));
+}
+
+#[test]
 fn who_made_room_does_not_take_it_back_from_a_tenant_that_borrows_by_then() {
     let (mut world, node) = site();
     tenant(&mut world, "a", 2);

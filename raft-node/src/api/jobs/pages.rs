@@ -52,8 +52,10 @@ impl Api {
         };
         let mut reasons = Explainer::new(&present, &mut cache, &unheard).with(outlook.clone());
         let began = Instant::now();
-        let order = self.orders.take(list.state, from);
-        let mut queue = order.as_ref().map_or_else(|| Queue::of(list.state), |order| Queue::along(list.state, order));
+        let order = self.orders.take(list.state, outlook, from);
+        let mut queue = order
+            .as_ref()
+            .map_or_else(|| Queue::of(list.state, outlook.clone()), |order| Queue::along(list.state, order));
         if let Cursor::Queued { last, told } = from {
             queue.place_behind(last, told);
         }
@@ -206,10 +208,10 @@ pub(in crate::api) struct Orders(Arc<Mutex<Option<(Cursor, Instant, Vec<JobId>)>
 
 impl Orders {
     /// The order from the cursor's job on, if that is deep in the queue.
-    fn take(&self, state: &State, from: Cursor) -> Option<Vec<JobId>> {
+    fn take(&self, state: &State, outlook: &Arc<Outlook>, from: Cursor) -> Option<Vec<JobId>> {
         let Cursor::Queued { last, told: DEEP.. } = from else { return None };
         let kept = self.lock().take_if(|(next, at, _)| *next == from && at.elapsed() < ORDER_KEPT);
-        let mut order = kept.map_or_else(|| Queue::of(state).rest.collect(), |(_, _, order)| order);
+        let mut order = kept.map_or_else(|| Queue::of(state, outlook.clone()).rest.collect(), |(_, _, order)| order);
         order.drain(..order.iter().position(|id| *id == last)?);
         Some(order)
     }
@@ -232,8 +234,8 @@ struct Queue<'a> {
 }
 
 impl<'a> Queue<'a> {
-    fn of(state: &'a State) -> Self {
-        let rest = std::iter::once(state).flat_map(scheduling::order::queue).map(|key| key.task.job);
+    fn of(state: &'a State, outlook: Arc<Outlook>) -> Self {
+        let rest = std::iter::once(state).flat_map(move |state| outlook.clone().queue(state));
         Self { known: Vec::new(), rest: Box::new(rest) }
     }
 
@@ -429,9 +431,9 @@ mod tests {
     fn pages_of_the_queue_follow_each_other_and_survive_a_start_between_them() {
         let mut state = State::new([7; 16], Settings::default());
         (0..7).for_each(|n| apply(&mut state, job(n % 3)));
-        let queued = |state: &State, last, told, room| Queue::of(state).behind(last, told, room);
+        let queued = |state: &State, last, told, room| Queue::of(state, Arc::default()).behind(last, told, room);
         let all = queued(&state, JobId(0), 0, 100);
-        let mut kept = Queue::of(&state);
+        let mut kept = Queue::of(&state, Arc::default());
         assert_eq!([kept.behind(JobId(0), 0, 2), kept.behind(all[1], 2, 9)].concat(), all);
         assert_eq!(kept.behind(JobId(99), usize::MAX, 9), [], "a page that was made up");
         drop(kept);
@@ -476,13 +478,13 @@ mod tests {
         let mut state = State::new([7; 16], Settings::default());
         (0..3).for_each(|_| apply(&mut state, job(0)));
         let (orders, behind) = (Orders::default(), |last| Cursor::Queued { last: JobId(last), told: DEEP });
-        assert_eq!(orders.take(&state, Cursor::Queued { last: JobId(1), told: 1 }), None);
-        let order = orders.take(&state, behind(1));
+        assert_eq!(orders.take(&state, &Arc::default(), Cursor::Queued { last: JobId(1), told: 1 }), None);
+        let order = orders.take(&state, &Arc::default(), behind(1));
         assert_eq!(Queue::along(&state, order.as_deref().expect("deep")).behind(JobId(1), DEEP, 9), [2, 3].map(JobId));
         orders.keep(order, behind(2));
         apply(&mut state, job(0));
-        assert_eq!(orders.take(&state, behind(3)), Some([3, 4].map(JobId).into()), "another list");
-        assert_eq!(orders.take(&state, behind(2)), Some([2, 3].map(JobId).into()));
-        assert_eq!(orders.take(&state, behind(2)), Some([2, 3, 4].map(JobId).into()));
+        assert_eq!(orders.take(&state, &Arc::default(), behind(3)), Some([3, 4].map(JobId).into()), "another list");
+        assert_eq!(orders.take(&state, &Arc::default(), behind(2)), Some([2, 3].map(JobId).into()));
+        assert_eq!(orders.take(&state, &Arc::default(), behind(2)), Some([2, 3, 4].map(JobId).into()));
     }
 }

@@ -1,0 +1,248 @@
+//! What its tenant's guarantee does for a job that waits. A job within a guarantee always gets one line, whatever it waits for:
+//! that it is within, why no job ends for it, and what an operator can do. What may end is asked of `Rights`, as the planner
+//! and `apply` do.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::account::Amounts;
+use statemachine::borrowed::Borrowed;
+use statemachine::fit;
+use statemachine::preemption::{Protection, Rights};
+use statemachine::record::{Job, Node, NodeAdmin, Tenant};
+use statemachine::spec::Shape;
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
+
+use crate::holding;
+use crate::outlook::Look;
+use crate::owed::is_owed;
+use crate::reason::{Reason, span};
+use crate::reprieve::{Reprieve, without_safe_times};
+
+/// Most machines that are named.
+const NAMED: usize = 3;
+
+/// A job that the planner has left waiting.
+pub(crate) struct Waiting<'a> {
+    pub state: &'a State,
+    pub unheard: &'a BTreeSet<NodeId>,
+    pub task: TaskKey,
+    pub job: &'a Job,
+    pub shape: &'a Shape,
+    pub look: &'a Look,
+}
+
+/// What ending other jobs does on one machine.
+enum Clearing {
+    /// It has room, once the jobs have gone that are ending.
+    Free,
+    /// Jobs may end that leave room.
+    Possible,
+    /// This lease would have to end as well.
+    Stays(Token, Protection),
+    /// It goes to a job before this one.
+    Taken(JobId),
+    SetAside,
+}
+
+impl<'a> Waiting<'a> {
+    /// The line; `None` if the job has no guarantee, or starts, or room is being made.
+    pub fn told(&self, reason: &Reason, reprieve: Option<&Reprieve>) -> Option<String> {
+        if self.look.placed.is_some() || matches!(reason, Reason::Preempting { .. }) {
+            return None;
+        }
+        let Some((tenant, gpu_type, most)) = self.guarantees().find(|guarantee| self.is_within(*guarantee)) else {
+            return self.exceeds().filter(|_| reason.ends_with_time());
+        };
+        let (uses, gpu_type) = (tenant.used.of_type(gpu_type), self.state.gpu_type_name(gpu_type));
+        let why = self.obstacle(reason, reprieve);
+        Some(format!("{} is within its guarantee (it uses {uses} of {most} {gpu_type}), but {why}", tenant.name))
+    }
+
+    /// The guarantees of the job's tenant and of those above it, for types that it accepts.
+    fn guarantees(&self) -> impl Iterator<Item = (&'a Tenant, GpuTypeId, u32)> {
+        let shape = self.shape;
+        let of = |(_, tenant): (TenantId, &'a Tenant)| {
+            tenant.policy.guaranteed.iter().map(move |(gpu_type, most)| (tenant, *gpu_type, *most))
+        };
+        let all = self.state.tenant_chain(self.job.tenant).flat_map(of);
+        all.filter(move |(_, gpu_type, _)| shape.gpus() > 0 && shape.accepts(*gpu_type))
+    }
+
+    fn is_within(&self, (tenant, gpu_type, most): (&Tenant, GpuTypeId, u32)) -> bool {
+        tenant.used.of_type(gpu_type).saturating_add(self.shape.gpus()) <= most
+    }
+
+    /// Says that the job is beyond its guarantee, if jobs of other tenants run.
+    fn exceeds(&self) -> Option<String> {
+        let state = self.state;
+        let (tenant, gpu_type, most) = self.guarantees().next()?;
+        let is_others = |job: JobId| state.jobs.get(&job).is_some_and(|other| other.value.tenant != self.job.tenant);
+        let others_run = state.leases.iter().any(|(_, lease)| is_others(lease.value.task.job));
+        let asks = tenant.used.of_type(gpu_type).saturating_add(self.shape.gpus());
+        let (name, gpu_type) = (&tenant.name, state.gpu_type_name(gpu_type));
+        others_run.then(|| format!("no job ends for it: {name} would use {asks} of {most} guaranteed {gpu_type}"))
+    }
+
+    /// Why a job within its guarantee waits.
+    fn obstacle(&self, reason: &Reason, reprieve: Option<&Reprieve>) -> String {
+        let state = self.state;
+        if let Some(reprieve) = reprieve {
+            return format!(
+                "the jobs that must end for it are safe for another {}; an operator can shorten that: ares policy set --preemptions, --min-run",
+                span(reprieve.in_ms(state))
+            );
+        }
+        let mut coming = state.kept_for_others(self.task);
+        self.look.coming.iter().for_each(|(id, more)| coming.entry(*id).or_default().add(more));
+        match reason {
+            Reason::Quota { .. } => "a limit holds all the same; an operator can raise it: ares tenant set".to_owned(),
+            Reason::LicensesBusy { .. } => "no job ends for a license".to_owned(),
+            Reason::ReservationAhead { .. } => "it waits for its reservation".to_owned(),
+            Reason::SetAside { name, .. } => format!("reservation {name} goes before any guarantee"),
+            _ if self.look.reason.is_none() => "so many jobs stand before it that its turn has not come".to_owned(),
+            _ if !reason.ends_with_time() => "the end of other jobs would not start it".to_owned(),
+            _ if !is_owed(state, (self.job.tenant, self.shape), &coming) => {
+                "its jobs that go first take what is left of that".to_owned()
+            }
+            Reason::Reserved { job, .. } => format!("what is free is kept for job {job}, which goes first"),
+            _ if state.meta.settings.planning.preemptions == 0 => {
+                "preemption is off; an operator can turn it on: ares policy set --preemptions 3".to_owned()
+            }
+            _ => self.by_machines(),
+        }
+    }
+
+    /// Why the machines that could run the job are not cleared for it.
+    fn by_machines(&self) -> String {
+        let machines = self.machines();
+        let needed = usize::from(self.shape.nodes);
+        let free = machines.iter().filter(|(_, clearing)| matches!(clearing, Clearing::Free)).count();
+        let cleared = free + machines.iter().filter(|(_, clearing)| matches!(clearing, Clearing::Possible)).count();
+        if cleared >= needed {
+            return match self.shape.required_level() {
+                Some(level) => format!("no {} has enough machines that can be cleared for it", level.name()),
+                None if free >= needed => "it needs no further job to end: it waits for those that are ending, and for jobs that go first".to_owned(),
+                None => "its machines can't be cleared together: other tenants would lose more than they borrow, or room is made for other jobs first".to_owned(),
+            };
+        }
+        let borrowed = Borrowed::without(self.state, &BTreeSet::new());
+        let closed = || machines.iter().filter_map(|(node, clearing)| self.closed(node, clearing, &borrowed));
+        let mut told: Vec<String> = closed().take(NAMED).collect();
+        match (machines.len() - cleared).saturating_sub(NAMED) {
+            _ if told.is_empty() => told.push("too few in service have the GPUs of its guarantee".to_owned()),
+            0 => {}
+            more => told.push(format!("{more} more can't be cleared either")),
+        }
+        let stays = machines.iter().any(|(_, clearing)| matches!(clearing, Clearing::Stays(..)));
+        told.extend(stays.then(|| "an operator can send such a job back to the queue: ares requeue".to_owned()));
+        match cleared {
+            0 => format!("no machine can be cleared for it: {}", told.join("; ")),
+            _ => format!("only {cleared} of its {needed} machines can be cleared: {}", told.join("; ")),
+        }
+    }
+
+    /// Why this machine can't be cleared; `None` if it can.
+    fn closed(&self, node: &Node, clearing: &Clearing, borrowed: &Borrowed) -> Option<String> {
+        let (state, name) = (self.state, &node.name);
+        let (token, protection) = match clearing {
+            Clearing::Free | Clearing::Possible => return None,
+            Clearing::Taken(job) => return Some(format!("{name} goes to job {job} first")),
+            Clearing::SetAside => return Some(format!("a reservation keeps it from {name}")),
+            Clearing::Stays(token, protection) => (*token, *protection),
+        };
+        let id = state.leases.get(&token)?.value.task.job;
+        let tenant = &state.tenants.get(&state.jobs.get(&id)?.value.tenant)?.name;
+        let why = match protection {
+            Protection::Guarantee => match borrowed.guarantor(state, token, self.job.tenant) {
+                Some(tenant) => format!("is within the guarantee of {tenant}"),
+                None => format!("borrows, but its end would take {tenant} below its guarantee"),
+            },
+            Protection::NoGround => format!("is of {tenant}, and so under the same guarantee"),
+            Protection::MadeRoomForIt => "is one that this job has made room for".to_owned(),
+            Protection::Budget(made) => format!("has made room {made} times, the limit"),
+            Protection::LeastRun { until_ms } => {
+                format!("is safe for another {}", span(until_ms.saturating_sub(state.meta.clock_ms)))
+            }
+            Protection::Decided(_) | Protection::Gone => "should have ended, and has not gone yet".to_owned(),
+        };
+        Some(format!("job {id} on {name} {why}"))
+    }
+
+    /// The machines in service that could run the job on what is guaranteed.
+    fn machines(&self) -> Vec<(&'a Node, Clearing)> {
+        let (state, open) = (self.state, without_safe_times(self.state));
+        let victims: Vec<Token> = self.look.preempts.iter().flat_map(|made| &made.victims).copied().collect();
+        let of_type = |(_, gpu_type, _): (&Tenant, GpuTypeId, u32)| {
+            let asks = Amounts { gpus: [(gpu_type, self.shape.gpus())].into(), ..Amounts::default() };
+            let mut rights = Rights::new(&open, self.task, &asks, &self.look.coming)?;
+            victims.iter().for_each(|token| rights.count(*token));
+            Some((gpu_type, rights))
+        };
+        let within = self.guarantees().filter(|guarantee| self.is_within(*guarantee));
+        let rights: Vec<(GpuTypeId, Rights<'_>)> = within.filter_map(of_type).collect();
+        let clearing = |(id, node): (NodeId, &'a Node)| {
+            let is_usable = node.admin == NodeAdmin::Ready && !self.unheard.contains(&id) && self.shape.allows(node);
+            let has = |of: GpuTypeId| fit::healthy_gpus(node, &[of]).count_ones() >= self.shape.gpus_per_node();
+            let (_, rights) = rights.iter().find(|(gpu_type, _)| is_usable && has(*gpu_type))?;
+            Some((node, self.clearing((id, node), rights, &victims)?))
+        };
+        state.nodes.iter().map(|(id, node)| (*id, &node.value)).filter_map(clearing).collect()
+    }
+
+    /// `None` if the machine is too small. `rights` leaves out what is safe for a time; `victims` end for other tasks.
+    fn clearing(&self, (id, node): (NodeId, &Node), rights: &Rights<'_>, victims: &[Token]) -> Option<Clearing> {
+        let state = self.state;
+        let placed = self.look.before.iter().map(|place| (place.task, &place.parts));
+        let firsts = placed.chain(self.look.preempts.iter().map(|made| (made.task, &made.parts)));
+        let firsts = firsts.filter_map(|(task, parts)| Some((task.job, parts.iter().find(|part| part.node == id)?)));
+        let firsts: Vec<_> = firsts.collect();
+        let fits = |leaving: &[Token]| {
+            state.free_after(id, leaving, self.task).is_some_and(|mut alloc| {
+                firsts.iter().for_each(|(_, part)| holding::take(&mut alloc, part));
+                fit::room_for(node, &alloc, self.shape).is_ok()
+            })
+        };
+        let here = &state.allocs.get(&id)?.leases;
+        if !fits(here) {
+            let mut claims = state.claims.iter().filter(|(_, claim)| claim.parts.iter().any(|part| part.node == id));
+            let first = firsts.first().map(|(job, _)| *job).or_else(|| claims.next().map(|(task, _)| task.job));
+            return first.map(Clearing::Taken);
+        }
+        if state.may_use(&self.job.spec, id).is_err() {
+            return Some(Clearing::SetAside);
+        }
+        let (mut leaving, mut others): (Vec<Token>, Vec<Token>) =
+            here.iter().partition(|token| victims.contains(token));
+        if fits(&leaving) {
+            return Some(Clearing::Free);
+        }
+        // The youngest first: those are the ones that borrow.
+        others.sort_unstable_by_key(|token| Reverse(*token));
+        let mut stay: Vec<(Token, Protection)> = Vec::new();
+        // Asked before the copy is made, so that the copy knows which leases borrow.
+        let alone: Vec<_> = others.iter().map(|token| rights.against(*token)).collect();
+        let mut together: Option<Rights<'_>> = None;
+        for (token, alone) in others.into_iter().zip(alone) {
+            let right = alone.and_then(|_| together.get_or_insert_with(|| rights.clone()).against(token));
+            match right.and_then(|_| state.may_make_room(&state.leases.get(&token).ok_or(Protection::Gone)?.value)) {
+                Ok(()) => {
+                    together.iter_mut().for_each(|rights| rights.count(token));
+                    leaving.push(token);
+                }
+                Err(protection) => stay.push((token, protection)),
+            }
+        }
+        if fits(&leaving) {
+            return Some(Clearing::Possible);
+        }
+        // The first that is needed even if all behind it end. One that is safe for a time is named only if no other must end.
+        stay.sort_by_key(|(_, protection)| matches!(protection, Protection::LeastRun { .. }));
+        let mut gone = here.clone();
+        let needed = stay.into_iter().find(|(token, _)| {
+            gone.retain(|other| other != token);
+            !fits(&gone)
+        });
+        needed.map(|(token, protection)| Clearing::Stays(token, protection))
+    }
+}

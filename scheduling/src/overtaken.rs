@@ -1,0 +1,95 @@
+//! The running jobs that were submitted after a waiting one and hold machines that it could have had sooner: a start that was
+//! told moved by these.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use statemachine::borrowed::Borrowed;
+use statemachine::fit;
+use statemachine::record::{Job, Lease, NodeAdmin};
+use statemachine::settings::OrderBy;
+use statemachine::{JobId, NodeId, Token};
+
+use crate::earlier::is_within;
+use crate::entitled::Waiting;
+use crate::holding::{ENDLESS_MS, told_end_ms};
+use crate::line::has_fewer;
+use crate::order::uses_less_now;
+
+/// Most jobs that are named.
+const NAMED: usize = 3;
+
+impl Waiting<'_> {
+    /// Names these jobs, the last to end first, and why each could go first. `last`: the holder that ends last.
+    pub fn overtaken_by(&self, last: Option<JobId>) -> Vec<String> {
+        let (state, job) = (self.state, self.job);
+        // One that has run before, or waited for a time or for others, was not passed.
+        let has_run = state.tasks.get(&self.task).is_some_and(|task| task.value.attempt > 0);
+        let began_late = job.spec.begin_wall_ms() != 0 || !job.spec.after().is_empty();
+        if has_run || began_late || job.array().is_some() {
+            return Vec::new();
+        }
+        let later = |(token, lease): (Token, &Lease)| {
+            let first = &state.jobs.get(&lease.task.job).filter(|first| first.value.seq > job.seq)?.value;
+            let took = last == Some(lease.task.job) || lease.parts.iter().any(|part| self.took(token, part.node));
+            let end_ms = told_end_ms(state, self.unheard, lease).unwrap_or(u64::MAX);
+            took.then_some((Reverse(end_ms), lease.task.job, token, first))
+        };
+        let leases = state.leases.iter().map(|(token, lease)| (*token, &lease.value));
+        let mut found: Vec<_> = leases.filter_map(later).collect();
+        if found.is_empty() {
+            return Vec::new();
+        }
+        found.sort_by_key(|(end_ms, id, ..)| (*end_ms, *id));
+        let borrowed = Borrowed::without(state, &BTreeSet::new());
+        let named = found.iter().take(NAMED).map(|(_, id, token, first)| {
+            format!("job {id}, submitted later, went first: {}", self.ground(*token, first, &borrowed))
+        });
+        let more = (found.len() > NAMED).then(|| format!("so did {} more", found.len() - NAMED));
+        named.chain(more).collect()
+    }
+
+    /// The lease is still there at the job's start, and with later jobs alone keeps the machine from it until then.
+    fn took(&self, token: Token, id: NodeId) -> bool {
+        let state = self.state;
+        let start_ms = self.look.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms.min(ENDLESS_MS));
+        let lease = |token: &Token| state.leases.get(token).map(|lease| &lease.value);
+        let ends_sooner = |token: &Token| {
+            lease(token).and_then(|lease| told_end_ms(state, self.unheard, lease)).is_some_and(|end| end < start_ms)
+        };
+        let is_later = |token: &Token| {
+            let other = lease(token).and_then(|lease| state.jobs.get(&lease.task.job));
+            other.is_some_and(|other| other.value.seq > self.job.seq)
+        };
+        let Some((node, alloc)) = state.nodes.get(&id).zip(state.allocs.get(&id)) else { return false };
+        let fits = |leaves: &dyn Fn(&Token) -> bool| {
+            let leaving: Vec<Token> = alloc.leases.iter().copied().filter(leaves).collect();
+            let free = state.free_after(id, &leaving, self.task);
+            free.is_some_and(|free| fit::room_for(&node.value, &free, self.shape).is_ok())
+        };
+        let is_usable = node.value.admin == NodeAdmin::Ready && self.shape.allows(&node.value);
+        is_usable && !ends_sooner(&token) && !fits(&ends_sooner) && fits(&|token| ends_sooner(token) || is_later(token))
+    }
+
+    /// Why the job of this lease could go first, as far as the state still tells.
+    fn ground(&self, token: Token, first: &Job, borrowed: &Borrowed) -> String {
+        let (state, job) = (self.state, self.job);
+        let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
+        let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair && !is_within(state, job));
+        if let Some(tenant) = guarantor {
+            return format!("{tenant} is within its guarantee");
+        }
+        let tenants = state.tenants.get(&first.tenant).zip(state.tenants.get(&job.tenant));
+        let why = match tenants.filter(|_| is_fair && first.tenant != job.tenant) {
+            Some((theirs, own)) if uses_less_now(state, theirs, own) => "tenants take turns",
+            Some(_) => "its tenant had the turn then, or these GPUs were not kept for this job",
+            None if first.spec.priority > job.spec.priority => "its priority is higher",
+            None if first.spec.nice() < job.spec.nice() => "its --nice is lower",
+            None if first.spec.limit_ms == 0 => "no machines were kept for this one",
+            None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
+            None if is_fair => "it is short enough, by its limit or by its user's last jobs",
+            None => "it was to end before this one could start",
+        };
+        why.to_owned()
+    }
+}

@@ -1,0 +1,316 @@
+//! Three groups with guarantees: each gets what is guaranteed to it, or `ares why` tells why not.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use proptest::prelude::*;
+use scheduling::plan::{Cache, Limits, Plan, plan};
+use scheduling::why::{Why, why_after};
+use scheduling::{Outlook, Start};
+use statemachine::borrowed::Borrowed;
+use statemachine::command::{SetPolicy, SetTenant};
+use statemachine::selector::Selector;
+use statemachine::spec::Shape;
+use statemachine::{Command, JobId, Outcome, TaskKey, Token};
+
+use crate::site::{Site, cpu_only, gpus, hgx, on_nodes};
+
+const MINUTE: u64 = 60_000;
+const GROUPS: [&str; 3] = ["vision", "speech", "nlp"];
+
+/// A site whose planner remembers its last cycle.
+struct Groups {
+    site: Site,
+    limits: Limits,
+}
+
+impl Groups {
+    fn new(machines: usize, guarantees: [u32; 3]) -> Self {
+        let mut site = Site::default();
+        (1..=machines).for_each(|n| _ = site.join(&format!("n{n}"), hgx("h100")));
+        for (name, most) in GROUPS.into_iter().zip(guarantees) {
+            let guaranteed = (most > 0).then(|| [("h100".to_owned(), most)].into());
+            site.tenant(SetTenant { name: name.into(), guaranteed, ..SetTenant::default() });
+        }
+        Self { site, limits: Limits::default() }
+    }
+
+    /// Six machines, two for each group.
+    fn equal() -> Self {
+        Self::new(6, [16; 3])
+    }
+
+    /// One cycle, all of which `apply` must accept.
+    fn cycle(&mut self) -> Plan {
+        let plan = plan(&self.site.state, &mut Cache::default(), &self.limits, &self.site.unheard);
+        self.limits.memory = plan.memory(&self.site.state);
+        self.site.grant(&plan).into_iter().for_each(|token| self.site.started(token));
+        for made in &plan.preempts {
+            let outcome = self.site.command(Command::Preempt(made.clone()));
+            assert!(matches!(outcome, Outcome::Done(_)), "{outcome:?}");
+        }
+        plan
+    }
+
+    /// Cycles until no job starts or ends any more.
+    fn settle(&mut self) {
+        for _ in 0..50 {
+            let plan = self.cycle();
+            let leases = self.site.state.leases.iter();
+            let ending: Vec<Token> = leases.filter(|(_, it)| it.value.verdict.is_some()).map(|(it, _)| *it).collect();
+            if plan.places.is_empty() && ending.is_empty() {
+                return;
+            }
+            ending.into_iter().for_each(|token| self.site.drain(token));
+        }
+        panic!("jobs end each other in turn");
+    }
+
+    /// With a time limit in minutes; 0 = none.
+    fn submit(&mut self, tenant: &str, shape: Shape, minutes: u64) -> JobId {
+        let job = self.site.submit_limited(tenant, shape, 0, &[], minutes * MINUTE);
+        self.settle();
+        job
+    }
+
+    fn lease(&self, job: JobId) -> Option<Token> {
+        self.site.state.leases.iter().find(|(_, lease)| lease.value.task.job == job).map(|(token, _)| *token)
+    }
+
+    fn runs(&self, job: JobId) -> bool {
+        self.lease(job).is_some()
+    }
+
+    fn why(&self, job: JobId) -> Why {
+        let (Site { state, unheard, .. }, memory) = (&self.site, Some(self.limits.memory.clone()));
+        why_after(state, &mut Cache::default(), TaskKey::only(job), unheard, memory).expect("it waits")
+    }
+
+    fn outlook(&self) -> Arc<Outlook> {
+        let (Site { state, unheard, .. }, memory) = (&self.site, Some(self.limits.memory.clone()));
+        Arc::new(Outlook::after(state, &mut Cache::default(), unheard, 100_000, memory))
+    }
+
+    #[track_caller]
+    fn tells(&self, job: JobId, words: &str) {
+        let told = self.why(job).assumes;
+        assert_eq!(told.iter().filter(|line| line.contains(words)).count(), 1, "{words}: {told:#?}");
+    }
+}
+
+fn whole(machines: u16) -> Shape {
+    on_nodes(machines).gpus(8)
+}
+
+fn on(node: &str, shape: Shape) -> Shape {
+    Shape { machines: Some(Box::new(Selector { only: [node.to_owned()].into(), ..Selector::default() })), ..shape }
+}
+
+#[test]
+fn a_guaranteed_job_on_each_machine_is_named() {
+    let mut groups = Groups::equal();
+    let loops: Vec<JobId> = (1..=6).map(|n| groups.submit("nlp", on(&format!("n{n}"), gpus(1)), 0)).collect();
+    (0..6).for_each(|_| _ = groups.submit("vision", gpus(7), 0));
+    let waits = groups.submit("speech", gpus(8), 5);
+    let within = "speech is within its guarantee (it uses 0 of 16 h100), but no machine can be cleared for it";
+    groups.tells(waits, &format!("{within}: job {} on n1 is within the guarantee of nlp;", loops[0]));
+    groups.tells(waits, "3 more can't be cleared either; an operator can");
+}
+
+#[test]
+fn a_job_larger_than_its_tenants_guarantee_makes_room() {
+    for gangs in [&[("vision", 6)][..], &[("vision", 3), ("nlp", 3)]] {
+        let mut groups = Groups::equal();
+        let gangs: Vec<JobId> = gangs.iter().map(|(tenant, size)| groups.submit(tenant, whole(*size), 0)).collect();
+        let notebook = groups.submit("speech", gpus(1), 0);
+        assert!(groups.runs(notebook));
+        let ended: Vec<JobId> = gangs.into_iter().filter(|gang| !groups.runs(*gang)).collect();
+        assert_eq!(ended.len(), 1);
+        groups.tells(ended[0], "of 16 guaranteed h100");
+    }
+}
+
+#[test]
+fn below_level_2_it_does_not_and_that_is_told() {
+    let mut groups = Groups::equal();
+    groups.site.state.meta.level = 1;
+    let gang = groups.submit("vision", whole(6), 0);
+    let notebook = groups.submit("speech", gpus(1), 0);
+    groups.tells(notebook, &format!("job {gang} on n1 borrows, but its end would take vision below its guarantee"));
+}
+
+#[test]
+fn a_job_within_its_guarantee_does_not_end_for_what_a_later_one_borrows() {
+    let mut groups = Groups::new(3, [16, 8, 1]);
+    let gang = groups.submit("vision", whole(2), 0);
+    groups.submit("vision", gpus(1), 0);
+    groups.submit("nlp", gpus(1), 0);
+    let waits = groups.submit("speech", gpus(8), 0);
+    assert!(groups.runs(gang));
+    groups.tells(waits, &format!("job {gang} on n1 is within the guarantee of vision"));
+}
+
+#[test]
+fn a_tenant_keeps_its_guarantee_if_another_job_can_make_room() {
+    let mut groups = Groups::equal();
+    let rest = [0; 3].map(|_| groups.submit("default", gpus(8), 0));
+    groups.site.wait_ms(60 * MINUTE);
+    let gang = groups.submit("vision", whole(3), 0);
+    groups.submit("speech", gpus(1), 0);
+    assert!(groups.runs(gang) && rest.iter().filter(|job| groups.runs(**job)).count() == 2);
+}
+
+#[test]
+fn a_notebook_that_borrows_takes_no_machine_that_idles_for_a_gang() {
+    for (machines, minutes) in [(6, 0), (6, 30), (4, 0)] {
+        let mut groups = Groups::equal();
+        for (tenant, size) in [("vision", 1), ("nlp", 2), ("speech", 2)] {
+            groups.submit(tenant, whole(size), 10);
+        }
+        let gang = groups.submit("vision", whole(machines), 5);
+        let before = groups.why(gang).latest;
+        let notebook = groups.submit("speech", gpus(1), minutes);
+        assert!(matches!(before, Start::At(_)) && groups.why(gang).latest == before, "{machines} {minutes}");
+        assert!(machines < 6 || groups.why(notebook).reason.code() == "RESERVED");
+    }
+}
+
+#[test]
+fn the_later_job_that_took_a_kept_machine_is_named() {
+    let mut groups = Groups::equal();
+    (0..4).for_each(|_| _ = groups.submit("vision", gpus(8), 2));
+    groups.submit("nlp", gpus(8), 0);
+    let gang = groups.submit("vision", whole(5), 5);
+    let notebook = groups.submit("speech", gpus(1), 0);
+    groups.tells(gang, &format!("job {notebook}, submitted later, went first: speech is within its guarantee"));
+}
+
+#[test]
+fn the_queue_has_a_job_behind_the_one_that_goes_first() {
+    for tenant in ["speech", "default"] {
+        let mut groups = Groups::equal();
+        groups.submit("vision", whole(2), 10);
+        groups.submit("nlp", whole(2), 10);
+        let gang = groups.submit("speech", whole(4), 5);
+        let notebook = groups.submit(tenant, gpus(1), 0);
+        assert_eq!(groups.why(notebook).reason.code(), "RESERVED");
+        assert_eq!(groups.outlook().queue(&groups.site.state).collect::<Vec<_>>(), [gang, notebook]);
+    }
+}
+
+#[test]
+fn borrowers_that_have_made_room_too_often_are_told_with_the_time() {
+    let mut groups = Groups::equal();
+    groups.submit("nlp", whole(2), 600);
+    let borrowers = [0; 2].map(|_| groups.submit("vision", whole(2), 600));
+    for _ in 0..6 {
+        let quick = groups.submit("speech", gpus(1), 1);
+        let token = groups.lease(quick).expect("it is guaranteed");
+        groups.site.finish(token);
+        groups.settle();
+    }
+    for shape in [gpus(1), whole(2)] {
+        let waits = groups.submit("speech", shape, 0);
+        groups.tells(waits, "speech is within its guarantee (it uses 0 of 16 h100), but the jobs that must end for it");
+        groups.tells(waits, "it has made room 3 times and is safe until its attempt has run 1 h");
+        let told = groups.why(waits);
+        assert!(told.holders.iter().all(|holder| borrowers.contains(&holder.job)), "{:?}", told.holders);
+        assert!(told.latest <= Start::At(groups.site.state.meta.clock_ms + 61 * MINUTE), "{:?}", told.latest);
+        assert_eq!(groups.outlook().start(TaskKey::only(waits)), told.latest);
+        groups.site.cancel(waits);
+    }
+}
+
+#[test]
+fn a_gang_keeps_its_reasons_while_room_is_made_for_another_job() {
+    let mut groups = Groups::equal();
+    groups.submit("nlp", whole(2), 60);
+    (0..5).for_each(|_| _ = groups.submit("vision", gpus(8), 60));
+    let gang = groups.submit("nlp", whole(6), 5);
+    groups.site.submit_limited("speech", gpus(8), 0, &[], 60 * MINUTE);
+    assert_eq!(groups.cycle().preempts.len(), 1);
+    groups.tells(gang, "are guaranteed the GPUs that it would need: vision");
+}
+
+#[test]
+fn a_full_cluster_hides_no_limit() {
+    let guaranteed = Some([("h100".to_owned(), 8)].into());
+    let of_type = SetTenant { guaranteed, may_borrow: Some(false), ..SetTenant::default() };
+    for limit in [of_type, SetTenant { limit_cores: Some(Some(100)), ..SetTenant::default() }] {
+        let mut groups = Groups::new(2, [0; 3]);
+        groups.site.tenant(SetTenant { name: "infra".into(), ..limit });
+        let own = [0; 3].map(|_| groups.submit("infra", gpus(4), 0));
+        groups.submit("default", gpus(8), 0);
+        let told = groups.why(own[2]);
+        assert_eq!((told.reason.code(), groups.site.reason(own[2]).code()), ("QUOTA", "QUOTA"));
+        assert_eq!(told.holders.iter().map(|holder| holder.job).collect::<Vec<_>>(), own[..2]);
+    }
+}
+
+#[test]
+fn what_the_chosen_machine_lacks_is_named() {
+    let mut groups = Groups::new(1, [0; 3]);
+    groups.site.join("small", cpu_only());
+    let large = Shape { mem_mib_per_rank: 102_400, ..gpus(0) };
+    for (shape, lacks) in
+        [(large, "memory: small has 32768 MiB, it needs 102400 MiB"), (gpus(1), "GPUs: small has 0, it needs 1")]
+    {
+        let job = groups.submit("default", on("small", shape), 0);
+        let reason = groups.why(job).reason;
+        assert!(reason.to_string().ends_with(lacks) && !reason.advice().contains("label"), "{reason}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(96))]
+
+    /// Every plan is accepted and the site comes to rest. Each job that waits within its guarantee is then told so, with a cause
+    /// that is true; none waits for a machine that only borrowers hold.
+    #[test]
+    fn a_job_within_its_guarantee_starts_or_is_told_why_not(
+        machines in 1..=4usize,
+        guarantees in proptest::array::uniform3(prop_oneof![Just(0u32), Just(4), Just(8), Just(16)]),
+        (preemptions, min_run, level) in (0..4u32, 0..4u64, 0..6u8),
+        jobs in proptest::collection::vec((0..4usize, 0..7usize, 0..3u64, 0..8u8), 4..20),
+    ) {
+        let mut groups = Groups::new(machines, guarantees);
+        let min_run_ms = if min_run == 0 { 10 * MINUTE } else { 0 };
+        groups.site.policy(SetPolicy { preemptions: Some(preemptions), min_run_ms: Some(min_run_ms), ..SetPolicy::default() });
+        if level == 0 {
+            groups.site.state.meta.level = 1;
+        }
+        let mut all = Vec::new();
+        for (group, size, hours, what) in jobs {
+            let shape = [gpus(1), gpus(2), gpus(7), gpus(8), whole(2), whole(3), on("n1", gpus(1))][size].clone();
+            let asks = shape.gpus();
+            all.push((groups.submit(GROUPS.get(group).unwrap_or(&"default"), shape, hours * 600), group, asks));
+            if let Some(token) = groups.lease(all[usize::from(what) % all.len()].0).filter(|_| what < 2) {
+                groups.site.finish(token);
+            }
+            groups.site.wait_ms(u64::from(what) * 1_000);
+            groups.settle();
+        }
+        let state = &groups.site.state;
+        let borrowed = Borrowed::without(state, &BTreeSet::new());
+        let waiting: Vec<JobId> = groups.outlook().queue(state).collect();
+        for (job, group, asks) in all.into_iter().filter(|(job, ..)| waiting.contains(job)) {
+            let tenant = state.jobs.get(&job).unwrap().value.tenant;
+            let uses = state.tenants.get(&tenant).unwrap().used.all_gpus();
+            let is_within = guarantees.get(group).is_some_and(|most| uses + u64::from(asks) <= u64::from(*most));
+            let told = groups.why(job);
+            let lines: Vec<&String> = told.assumes.iter().filter(|line| line.contains("guarantee (it uses")).collect();
+            prop_assert_eq!(lines.len(), usize::from(is_within), "job {}: {:?}", job, told);
+            for line in lines {
+                prop_assert!(!line.contains("preemption is off") || preemptions == 0, "{}", line);
+                prop_assert!(!line.contains("needs no further job"), "nothing is ending: {}", line);
+                let is_vague = line.contains("can't be cleared together") || line.contains("borrows, but");
+                prop_assert!(!is_vague || level == 0, "{}", line);
+                for (token, lease) in state.leases.iter() {
+                    let named = format!("job {} on ", lease.value.task.job);
+                    let claims = line.split(';').any(|part| part.contains(&named) && part.contains("within the"));
+                    prop_assert!(!claims || borrowed.is_covered(*token), "{}", line);
+                }
+            }
+        }
+    }
+}
