@@ -15,6 +15,7 @@ use super::operate::Author;
 use super::{Api, kept, requests, status, words};
 use crate::leader::LeaderContext;
 use crate::leader::keeper::UNHEARD_MS;
+use crate::leader::rivals::is_renamed;
 use crate::level::LevelError;
 use crate::members::Member;
 use crate::replica::Peer;
@@ -426,7 +427,7 @@ pub(super) fn hidden(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeI
         let took_gpus = !old.gpus.is_empty() && old.gpus.iter().all(|gpu| gpu.health == GpuHealth::Gone);
         of_machine[&old.machine_id].iter().any(|(other, new)| {
             let is_newer = (new.registered_clock_ms, other) > (old.registered_clock_ms, id);
-            is_newer && (took_gpus || new.boot_id == old.boot_id)
+            is_newer && (took_gpus || is_renamed(old) || new.boot_id == old.boot_id)
         })
     };
     left.into_iter().filter(has_moved).chain(removed.iter().copied()).collect()
@@ -509,4 +510,22 @@ fn links(class: &statemachine::record::Class) -> v1::MachineLinks {
 
 fn live_jobs(state: &State) -> u64 {
     state.tenants.iter().map(|(_, tenant)| tenant.live_jobs).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::command::{Command, NodeOut, RegisterNode};
+
+    use super::*;
+    use crate::leader::world::{World, machine};
+
+    #[test]
+    fn a_former_name_stays_hidden_after_a_reboot() {
+        let mut world = World::new();
+        let (old, _) = world.register(machine("old", 1, 0));
+        let out = NodeOut { reason: "RENAMED: it is called new now".into(), evict_in_ms: None };
+        world.run(Command::NodeAdmin { node: old, out: Some(out) });
+        world.register(RegisterNode { boot_id: [2; 16], ..machine("new", 1, 0) });
+        assert_eq!(hidden(&world.state, &[old].into()), [old].into());
+    }
 }

@@ -269,7 +269,7 @@ pub async fn renamed(state: &State, newer: &RegisterNode, instance: &[u8], tls: 
 }
 
 /// Whether the machine of this name has taken another one.
-fn is_renamed(node: &Node) -> bool {
+pub(crate) fn is_renamed(node: &Node) -> bool {
     matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED))
 }
 
