@@ -81,7 +81,8 @@ impl State {
 
     /// An admin whom people can ask: root only if there is no other.
     pub fn an_admin(&self) -> &str {
-        let is_asked = |name: &str| ![NEWCOMERS, ROOT].contains(&name);
+        // The package's account founds its clusters, and is no person.
+        let is_asked = |name: &str| ![NEWCOMERS, ROOT, "ares"].contains(&name);
         let mut admins = self.people.iter().filter(|(_, person)| person.role == Role::Admin);
         admins.find(|(name, _)| is_asked(name)).map_or(ROOT, |(name, _)| name.as_str())
     }
