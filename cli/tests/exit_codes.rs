@@ -62,8 +62,13 @@ fn limits(cluster: &Cluster) {
     assert_eq!(attempt["cause"], "OUT_OF_MEMORY");
     assert!(attempt["peak_mem_mib"].as_u64() >= Some(64), "{attempt}");
     let recovers = cluster.submit(&["--mem", "64MiB"], &format!("{much} || echo smaller"));
-    cluster.ares(&["wait", &recovers]).ok().says(&["SUCCEEDED"]);
-    cluster.ares(&["show", &recovers]).ok().shows(&[" MiB of memory in a rank, all that --mem allows, "]);
+    let killed = "a process of rank 0 was killed for lack of memory";
+    cluster.ares(&["wait", &recovers]).ok().says(&["SUCCEEDED", killed, "--mem 128MiB gives it more"]);
+    cluster.ares(&["show", &recovers]).ok().shows(&[" MiB of memory in a rank, all that --mem allows, ", killed]);
+    cluster.ares(&["why", &recovers]).ok().shows(&["SUCCEEDED", killed]);
+    cluster.ares(&["history", "--state", "succeeded"]).ok().shows(&[killed]);
+    assert_eq!(cluster.json(&["show", &recovers])["attempts"][0]["oom_killed_rank"], 0);
+    shell(cluster, &["--quiet", "--mem", "64MiB"], &format!("{much}; true")).ok().says(&[killed]);
 }
 
 fn jobs_that_cannot_be_launched(cluster: &Cluster) {

@@ -22,6 +22,7 @@ use crate::terminal::{self, Console};
 use crate::texts::accepted::{hopeless, many_gpus, retried, unlimited};
 use crate::texts::attempts::could_not_start;
 use crate::texts::end::{failed_rank, tell};
+use crate::texts::memory;
 use crate::words::limited;
 
 #[derive(Debug, clap::Args)]
@@ -166,6 +167,8 @@ async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) ->
     }
     if !quiet || job.result.as_ref().is_none_or(|result| result.outcome != "SUCCEEDED") {
         tell(&job);
+    } else if let Some(warning) = memory::warning(&job) {
+        eprintln!("{warning}");
     }
     if !quiet && started {
         files::left(follower, &job).await.iter().for_each(|left| eprintln!("{left}"));

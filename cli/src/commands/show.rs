@@ -17,7 +17,7 @@ use crate::selectors::OneJob;
 use crate::texts::attempts::placement;
 use crate::texts::end::why_ended;
 use crate::texts::waits::reason;
-use crate::texts::{again, draining, resubmit, silence};
+use crate::texts::{again, draining, memory, resubmit, silence};
 use crate::words::{counted, labelled, moment, numbered, quoted, signal_name, span};
 
 #[derive(Debug, clap::Args)]
@@ -284,6 +284,7 @@ fn print_attempts(job: &v1::Job) {
     for attempt in &job.attempts {
         line("Tried", &tried(attempt));
         line("  used", &used(attempt, limit_mib));
+        line("  warning", &memory::killed(attempt).unwrap_or_default());
     }
     if let Some(result) = &job.result {
         line("Result", &ended(job, result));

@@ -36,7 +36,7 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
         more.push(format!("ares logs {} -r {rank} shows all that it wrote.", job.id));
     }
     more.extend(cut_short(job, result));
-    more.extend(killed(result));
+    more.extend(memory::warning(job).or_else(|| killed(result)));
     more.extend(memory::hint(job));
     Some((end, more))
 }
@@ -46,7 +46,10 @@ pub fn place_and_cause(job: &v1::Job, result: &v1::Result) -> String {
     let last = job.attempts.last();
     let nodes = last.map(|last| last.nodes.join(",")).unwrap_or_default();
     let text = last.map(|last| last.text.clone()).filter(|text| !text.is_empty() && result.outcome != "SUCCEEDED");
-    let words = [Some(nodes).filter(|nodes| !nodes.is_empty()), why_ended(job, result).or(text)];
+    let words = [
+        Some(nodes).filter(|nodes| !nodes.is_empty()),
+        why_ended(job, result).or(text).or_else(|| memory::killed(last?)),
+    ];
     words.into_iter().flatten().collect::<Vec<_>>().join(": ")
 }
 

@@ -292,6 +292,7 @@ impl Part {
             sum.peak_mem_mib = sum.peak_mem_mib.max(used.peak_mib);
             sum.cpu_ms = sum.cpu_ms.saturating_add(used.cpu_ms);
             sum.starved_rank = sum.starved_rank.or(used.out_of_memory.then_some(rank));
+            sum.oom_killed_rank = sum.oom_killed_rank.or(used.oom_killed.then_some(rank));
         }
         sum
     }
@@ -385,7 +386,7 @@ mod tests {
     }
 
     fn exited(code: i32) -> Rank {
-        let used = Used { peak_mib: 100, cpu_ms: 30, out_of_memory: code == 9 };
+        let used = Used { peak_mib: 100, cpu_ms: 30, out_of_memory: code == 9, oom_killed: code == 9 };
         Rank::Ended(Outcome::Exited { exit: Exit { code, signal: 0 }, cause: Cause::Own, at: 70, used })
     }
 

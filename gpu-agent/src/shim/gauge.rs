@@ -116,7 +116,8 @@ impl Gauge {
         // the whole group ever was.
         let most = self.group.as_ref().and_then(most).unwrap_or(u64::MAX);
         let peak = self.peak.max(largest).min(most).max(if self.is_over { self.limit } else { 0 });
-        Used { peak_mib: peak.div_ceil(1 << 20), cpu_ms, out_of_memory: self.is_over }
+        let oom_killed = self.is_over || self.killed().is_some_and(|killed| killed > 0);
+        Used { peak_mib: peak.div_ceil(1 << 20), cpu_ms, out_of_memory: self.is_over, oom_killed }
     }
 }
 
@@ -230,6 +231,7 @@ mod tests {
             assert_eq!((in_use(&group), is_starved(&group, 64 * MIB)), (3 * MIB, starved), "{group:?}");
             let mut gauge = Gauge::new(64, std::slice::from_ref(&group));
             assert_eq!(gauge.total().out_of_memory, starved);
+            assert_eq!(gauge.total().oom_killed, killed(&group) == Some(1), "also where the machine was full");
             assert!(!starved || gauge.total().peak_mib >= 64, "it used all that it may");
         }
     }

@@ -291,6 +291,9 @@ pub struct Used {
     pub cpu_ms: u64,
     /// It failed after it had needed more memory than its limit.
     pub out_of_memory: bool,
+    /// One of its processes was killed for lack of memory, whether it failed or not.
+    #[serde(default)]
+    pub oom_killed: bool,
 }
 
 /// The end of one rank. Recorded only when none of its processes is left.

@@ -92,6 +92,7 @@ fn job() -> v1::Job {
             cause: "OUT_OF_MEMORY".into(),
             gpu_busy_pct: Some(87),
             peak_gpu_mem_mib: 39_000,
+            oom_killed_rank: Some(4),
         }],
         submitted_unix_ms: 1_800_000_000_000,
         ended_unix_ms: 1_800_000_900_000,

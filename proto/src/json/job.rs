@@ -294,6 +294,7 @@ fn attempt(attempt: &v1::Attempt) -> Value {
         "lost_gpu_ms": attempt.lost_gpu_ms,
         "cause": none_if_empty(&attempt.cause),
         "peak_mem_mib": (attempt.peak_mem_mib > 0).then_some(attempt.peak_mem_mib),
+        "oom_killed_rank": attempt.oom_killed_rank,
         "cpu_ms": attempt.cpu_ms,
         "gpu_busy_pct": attempt.gpu_busy_pct,
         "peak_gpu_mem_mib": (attempt.peak_gpu_mem_mib > 0).then_some(attempt.peak_gpu_mem_mib),

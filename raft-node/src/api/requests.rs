@@ -286,7 +286,13 @@ fn rank_exit(exit: &v1::RankExit, present: Present, fields: &mut Fields) -> Rank
 fn consumed(told: Option<v1::Consumption>, present: Present) -> Consumption {
     let told = told.filter(|_| present.level >= 2).unwrap_or_default();
     let gpus = GpuUse { looks: told.gpu_looks, busy_sum: told.gpu_busy_sum, peak_mib: told.peak_gpu_mem_mib };
-    Consumption { peak_mib: told.peak_mem_mib, cpu_ms: told.cpu_ms, starved: told.starved_rank, gpus }
+    Consumption {
+        peak_mib: told.peak_mem_mib,
+        cpu_ms: told.cpu_ms,
+        starved: told.starved_rank,
+        gpus,
+        oom_killed: told.oom_killed_rank,
+    }
 }
 
 pub fn report(request: v1::ReportRequest, present: Present) -> Result<Report, Status> {

@@ -251,6 +251,7 @@ fn attempt(state: &State, row: &AttemptRow) -> v1::Attempt {
         cause: row.cause().map(|cause| cause.name().to_owned()).unwrap_or_default(),
         gpu_busy_pct: row.consumed.gpus.busy_pct(),
         peak_gpu_mem_mib: row.consumed.gpus.peak_mib,
+        oom_killed_rank: row.consumed.oom_killed,
     }
 }
 

@@ -56,6 +56,9 @@ pub struct Consumption {
     pub starved: Option<u32>,
     #[serde(with = "Grown::<67>")]
     pub gpus: GpuUse,
+    /// A rank in which a process was killed for lack of memory, whether the rank failed or not. It decides nothing.
+    #[serde(with = "Grown::<82>")]
+    pub oom_killed: Option<u32>,
 }
 
 /// How an attempt used its GPUs, as its agents saw it from time to time.
@@ -88,6 +91,7 @@ impl Consumption {
         self.peak_mib = self.peak_mib.max(more.peak_mib);
         self.cpu_ms = self.cpu_ms.saturating_add(more.cpu_ms);
         self.starved = self.starved.or(more.starved);
+        self.oom_killed = self.oom_killed.or(more.oom_killed);
         self.gpus.add(more.gpus);
     }
 }

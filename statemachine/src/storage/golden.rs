@@ -138,6 +138,8 @@ fn records_are_encoded_as_they_were() {
     let gpus = GpuUse { looks: 300, busy_sum: 70_000, peak_mib: 39_000 };
     let busy = Lease { consumed: Consumption { gpus, ..consumed }, ..lease(LeasePhase::Running) };
     golden.record("lease.gpu_use", &versioned(busy));
+    let killed = Lease { consumed: Consumption { oom_killed: Some(3), ..consumed }, ..lease(LeasePhase::Running) };
+    golden.record("lease.oom_killed", &versioned(killed));
     let fetch = Fetch { nodes: [NodeId(4), NodeId(300)].into(), over_ms: 70_000 };
     golden.record("lease.fetch", &versioned(Lease { fetch, ..lease(LeasePhase::Prepare) }));
     let mut starved = task(Phase::Ended { outcome: TaskOutcome::Failed });

@@ -89,7 +89,13 @@ pub fn some_consumption(fate: u8) -> Consumption {
         0..128 => Consumption::default(),
         _ => {
             let gpus = GpuUse { looks: fate.into(), busy_sum: u64::from(fate) * 50, peak_mib: 9 };
-            Consumption { peak_mib: fate.into(), cpu_ms: u64::MAX / 2, starved, gpus }
+            Consumption {
+                peak_mib: fate.into(),
+                cpu_ms: u64::MAX / 2,
+                starved,
+                gpus,
+                oom_killed: fate.is_multiple_of(2).then_some(0),
+            }
         }
     }
 }

@@ -158,7 +158,8 @@ fn a_job_without_enough_memory_is_tried_again_only_where_that_may_help() {
         for (rank, node) in (0..).zip(nodes) {
             let starved = (rank == 1).then_some(rank);
             let gpus = GpuUse { looks: 2, busy_sum: 100 * u64::from(rank), peak_mib: 900 };
-            let consumed = Consumption { peak_mib: 4_096 * u64::from(rank), cpu_ms: 5_000, starved, gpus };
+            let consumed =
+                Consumption { peak_mib: 4_096 * u64::from(rank), cpu_ms: 5_000, starved, gpus, oom_killed: starved };
             let (epoch, what) = (world.epoch(node), ended(rank, 1, 1));
             let _ = world.report_item(node, epoch, ReportItem { token, what, began_ms: 0, consumed });
         }
@@ -168,6 +169,7 @@ fn a_job_without_enough_memory_is_tried_again_only_where_that_may_help() {
     let attempt = &task.attempts[0];
     assert_eq!(attempt.text, "rank 1 used 4096 MiB of memory, and --mem allows 4096 MiB");
     assert_eq!((attempt.consumed.cpu_ms, attempt.cause()), (10_000, Some(EndCause::OutOfMemory)));
+    assert_eq!(attempt.consumed.oom_killed, Some(1), "of any machine");
     assert_eq!((attempt.consumed.gpus.busy_pct(), attempt.consumed.gpus.peak_mib), (Some(25), 900));
     assert_eq!((shown.as_str(), task.used.retries), ("FAILED", 0), "another attempt would need as much");
     assert_eq!(task.result.as_ref().unwrap().cause, Some(EndCause::OutOfMemory));
