@@ -24,6 +24,7 @@ pub mod submit_options;
 pub mod table;
 pub mod tasks;
 pub mod times;
+pub mod tres;
 
 use std::ops::Range;
 

@@ -34,6 +34,12 @@ pub struct Record {
     /// Where its last attempt ran, with spaces between the machines.
     ran_on: String,
     again_of: Option<u64>,
+    /// These five are of its last attempt; `None` = not measured.
+    gpu_busy_pct: Option<u32>,
+    peak_gpu_mem_mib: Option<u64>,
+    peak_mem_mib: Option<u64>,
+    cpu_ms: Option<u64>,
+    oom_killed_rank: Option<u32>,
     #[serde(skip)]
     is_array: bool,
 }
@@ -44,6 +50,8 @@ impl Record {
         let ran = Ran::of_ended(job);
         let exit = job.result.as_ref().filter(|result| result.has_exit).and_then(|result| result.exit.as_ref());
         let (is_task, is_array) = (job.array_job_id != 0, job.array.is_some());
+        let last = job.attempts.last();
+        let measured = |of: fn(&v1::Attempt) -> u64| last.map(of).filter(|value| *value > 0);
         Self {
             id: job.id,
             array_job: is_task.then_some(job.array_job_id),
@@ -61,8 +69,13 @@ impl Record {
             attempt: job.attempt,
             gpus: gpus(job).filter(|_| !is_array),
             gpu_ms: gpu_ms(job, ran).filter(|_| !is_array),
-            ran_on: job.attempts.last().map(|last| last.nodes.join(" ")).unwrap_or_default(),
+            ran_on: last.map(|last| last.nodes.join(" ")).unwrap_or_default(),
             again_of: (job.again_of != 0).then_some(job.again_of),
+            gpu_busy_pct: last.and_then(|last| last.gpu_busy_pct),
+            peak_gpu_mem_mib: measured(|last| last.peak_gpu_mem_mib),
+            peak_mem_mib: measured(|last| last.peak_mem_mib),
+            cpu_ms: last.filter(|last| last.peak_mem_mib > 0).map(|last| last.cpu_ms),
+            oom_killed_rank: last.and_then(|last| last.oom_killed_rank),
             is_array,
         }
     }
@@ -79,8 +92,21 @@ impl Record {
     }
 }
 
-pub const HEADS: [&str; 11] =
-    ["JOB", "NAME", "USER", "TENANT", "STATE", "STARTED", "RAN", "ENDED", "GPUS", "GPU HOURS", "NODES / REASON"];
+pub const HEADS: [&str; 13] = [
+    "JOB",
+    "NAME",
+    "USER",
+    "TENANT",
+    "STATE",
+    "STARTED",
+    "RAN",
+    "ENDED",
+    "GPUS",
+    "GPU HOURS",
+    "BUSY",
+    "GPU MEM",
+    "NODES / REASON",
+];
 
 pub fn cells(job: &v1::Job, record: &Record) -> Vec<String> {
     let ran = Ran::of_ended(job);
@@ -96,6 +122,8 @@ pub fn cells(job: &v1::Job, record: &Record) -> Vec<String> {
         minute(job.ended_unix_ms),
         or_none(record.gpus.map(|gpus| gpus.to_string())),
         if record.is_array { "-".to_owned() } else { hours(record.gpu_ms) },
+        or_none(record.gpu_busy_pct.map(|busy| format!("{busy}%"))),
+        or_none(record.peak_gpu_mem_mib.map(|mib| format!("{:.1}GiB", mib as f64 / 1_024.0))),
         job.result.as_ref().map(|result| place_and_cause(job, result)).unwrap_or_default(),
     ]
 }
@@ -113,6 +141,8 @@ mod tests {
             nodes: vec!["n1".into(), "n2".into()],
             started_clock_ms: 1_000,
             ended_clock_ms: 3_601_000,
+            gpu_busy_pct: Some(0),
+            peak_gpu_mem_mib: 30_720,
             ..Default::default()
         };
         let exit = Some(v1::Exit { code: 3, signal: 0 });
@@ -138,6 +168,12 @@ mod tests {
         let cells = cells(&job, &record);
         assert_eq!(cells.len(), HEADS.len());
         assert_eq!((cells[0].as_str(), cells[6].as_str(), cells[9].as_str()), ("17_2", "1h00m", "8.0"));
+        assert_eq!(cells[10..12], ["0%", "30.0GiB"]);
+        assert_eq!(
+            (&document["gpu_busy_pct"], &document["cpu_ms"]),
+            (&json!(0), &Value::Null),
+            "idle, and not measured"
+        );
         let array = Record::of(&v1::Job { array: Some(v1::ArrayProgress::default()), array_job_id: 0, ..job });
         assert_eq!((array.gpu_ms, array.used()), (None, Some(0)));
     }

@@ -8,6 +8,7 @@ use crate::slurm::seen::Seen;
 use crate::slurm::states::State;
 use crate::slurm::table::{Column, column};
 use crate::slurm::times::{cpu_time, full_span, moment};
+use crate::slurm::tres::Tres;
 
 const BATCH: &str = "batch";
 const UNKNOWN: &str = "Unknown";
@@ -65,6 +66,15 @@ fn cpu_ms(row: &Row) -> u64 {
 
 fn max_rss(row: &Row) -> String {
     row.of_batch(|last| if last.peak_mem_mib == 0 { String::new() } else { row.seen.unit.used(last.peak_mem_mib) })
+}
+
+/// What the batch script used, which is one task. Of its GPUs: their mean load, and the most memory on one.
+fn tres_used(row: &Row) -> String {
+    row.of_batch(|last| {
+        let cpu_ms = (last.peak_mem_mib > 0).then_some(last.cpu_ms);
+        let (gpu_mem_mib, gpu_busy_pct) = (last.peak_gpu_mem_mib, last.gpu_busy_pct);
+        Tres { cpu_ms, mem_mib: last.peak_mem_mib, gpu_mem_mib, gpu_busy_pct }.told(row.seen.unit)
+    })
 }
 
 fn nodes(row: &Row) -> String {
@@ -192,8 +202,8 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("Timelimit", 10, limit),
     column("TimelimitRaw", 10, limit_minutes),
     column("TotalCPU", 10, |row| cpu_time(cpu_ms(row))),
-    column("TRESUsageInAve", 14, nothing),
-    column("TRESUsageInMax", 14, nothing),
+    column("TRESUsageInAve", 14, tres_used),
+    column("TRESUsageInMax", 14, tres_used),
     column("TRESUsageInMaxNode", 18, nothing),
     column("TRESUsageInMaxTask", 18, nothing),
     column("TRESUsageInMin", 14, nothing),

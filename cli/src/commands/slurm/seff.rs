@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use gpu_agent::agent::slurm::CLUSTER;
+use proto::v1;
 
 use super::COMMON;
 use crate::Global;
@@ -12,11 +13,12 @@ use crate::slurm::found::{self, Named};
 use crate::slurm::getopt::{Line, Program};
 use crate::slurm::seen::Seen;
 use crate::slurm::times::full_span;
+use crate::texts::memory;
 
 pub static PROGRAM: Program = Program {
     name: "seff",
     operands: " JOB",
-    about: "How much of its cores and memory the last attempt of a job has used.",
+    about: "How much of its cores, memory and GPUs the last attempt of a job has used.",
     options: &[COMMON],
     aliases: &[],
     variables: &[],
@@ -38,7 +40,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         seen.retain(|seen| seen.tasks.is_empty());
     }
     seen.sort_by_cached_key(|seen| seen.job.id);
-    seen.iter().for_each(|seen| print!("{}", told(seen)));
+    seen.iter().for_each(|seen| print!("{}{}", told(seen), more(&seen.job)));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -77,12 +79,36 @@ fn told(seen: &Seen) -> String {
     )
 }
 
+/// What Slurm's seff has no lines for.
+fn more(job: &v1::Job) -> String {
+    let Some(last) = job.attempts.last().filter(|_| job.token == 0) else { return String::new() };
+    let busy = last.gpu_busy_pct.map(|busy| format!("GPU Efficiency: {busy}.00% of the time busy\n"));
+    let peak = (last.peak_gpu_mem_mib > 0)
+        .then(|| format!("GPU Memory Utilized: {} (most on one GPU)\n", size(last.peak_gpu_mem_mib)));
+    let killed = memory::killed(last).map(|killed| format!("WARNING: {killed}.\n"));
+    [busy, peak, killed].into_iter().flatten().collect()
+}
+
 #[cfg(test)]
 mod tests {
     use proto::json::Ran;
-    use proto::v1;
 
     use super::*;
+
+    #[test]
+    fn gpus_and_kills_are_told_where_they_were_seen() {
+        let of = |attempt| more(&v1::Job { attempts: vec![attempt], ..Default::default() });
+        assert_eq!(of(v1::Attempt::default()), "");
+        let seen = v1::Attempt {
+            gpu_busy_pct: Some(40),
+            peak_gpu_mem_mib: 2_048,
+            oom_killed_rank: Some(1),
+            ..Default::default()
+        };
+        let told = "GPU Efficiency: 40.00% of the time busy\nGPU Memory Utilized: 2.00 GB (most on one GPU)\n\
+                    WARNING: a process of rank 1 was killed for lack of memory.\n";
+        assert_eq!(of(seen), told);
+    }
 
     #[test]
     fn what_was_used_is_compared_with_what_there_was() {
