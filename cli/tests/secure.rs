@@ -465,6 +465,7 @@ fn a_login_by_ssh_is_kept_and_used() {
     assert_eq!(std::fs::metadata(&kept).expect("kept").permissions().mode() & 0o777, 0o600);
     let ca = std::fs::read_to_string(kept.with_file_name("ca.pem")).expect("for other programs");
     assert!(ca.starts_with("-----BEGIN CERTIFICATE-----\n"), "{ca}");
+    assert_eq!(std::fs::read_to_string(cluster.path("r0/ca.pem")).ok(), Some(ca), "a replica has it without a login");
     // Neither a server nor the CA has to be named.
     let tokens = typed(&["token", "list", "-o", "json"]).json();
     let name = tokens[0]["name"].as_str().expect("a name").to_owned();

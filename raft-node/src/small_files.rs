@@ -16,13 +16,15 @@ use crate::{keys, peers};
 const LOOK: Duration = Duration::from_secs(5);
 /// The same after one that failed: a disk that stays full must not get a line each time.
 const LOOK_AFTER_ERROR: Duration = Duration::from_secs(60);
-const NAMES: [&str; 6] = [identity::IDENTITY, keys::FILE, peers::FILE, TOKEN_FILE, ADDRESS_FILE, ENV_FILE];
+const NAMES: [&str; 7] = [identity::IDENTITY, keys::FILE, peers::FILE, TOKEN_FILE, ADDRESS_FILE, ENV_FILE, CA_FILE];
 /// The cluster's join token, in the replica's directory.
 pub(crate) const TOKEN_FILE: &str = "join-token";
 /// The replica's last addresses, in its directory: the other replicas know them.
 pub(crate) const ADDRESS_FILE: &str = "addresses.json";
 /// Settings for clients and agents, to be sourced by a shell.
 pub(crate) const ENV_FILE: &str = "env";
+/// The certificate of a secure cluster's CA, for other programs.
+pub(crate) const CA_FILE: &str = "ca.pem";
 
 /// The files as they were at the last look.
 struct Files {

@@ -12,7 +12,7 @@ use crate::address::{self, Port};
 use crate::api;
 use crate::keys::ENV_CA;
 use crate::replica::Replica;
-use crate::small_files::{ENV_FILE, TOKEN_FILE};
+use crate::small_files::{CA_FILE, ENV_FILE, TOKEN_FILE};
 
 /// How often the `env` file is compared with the group's members.
 const MEMBERS_EVERY: Duration = Duration::from_secs(1);
@@ -100,6 +100,7 @@ pub(super) fn keep_files(
     let advertised = Some(clients.is_advertised || replicas.is_advertised);
     write_private(&dir.join(TOKEN_FILE), token.expose().as_bytes())?;
     write_addresses(dir, &Addresses::new(&peer, &clients.listens, &replicas.listens, advertised))?;
+    keep_ca(dir, replica)?;
     // An existing file may name more members than this replica knows at its start, so it stays if it begins with this
     // replica.
     let path = dir.join(ENV_FILE);
@@ -107,6 +108,15 @@ pub(super) fn keep_files(
         return Ok(());
     }
     write_private(&path, env(replica, token, &[]).as_bytes())
+}
+
+/// Writes the certificate of a secure cluster's CA, for programs that don't know it by a token. A replica starts again with
+/// other keys, so the file follows them.
+fn keep_ca(dir: &Path, replica: &Replica) -> Result<(), ServerError> {
+    match replica.authority().filter(|_| replica.is_secure()) {
+        Some(authority) => write_private(&dir.join(CA_FILE), authority.pem().as_bytes()),
+        None => Ok(()),
+    }
 }
 
 /// The text of `env`, with this replica first in the list of servers.
