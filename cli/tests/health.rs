@@ -47,8 +47,10 @@ fn a_job_leaves_a_sick_gpu_without_losing_a_retry() {
 }
 
 #[test]
-fn a_machine_takes_its_drain_and_its_sick_gpus_along_to_another_name() {
+fn a_machine_takes_its_drain_its_sick_gpus_and_its_output_along_to_another_name() {
     let mut cluster = Cluster::with_machines();
+    let earlier = cluster.submit(&["--gpus", "1"], "echo before");
+    cluster.ares(&["wait", &earlier]).ok();
     say(&cluster, r#"{"do":"xid","gpu":1,"code":48}"#);
     cluster.until("the fault is known", |cluster| cluster.ares(&["node", "health"]).out.contains("XID 48"));
     cluster.ares(&["gpu", "quarantine", "gpus:3", "--reason", "odd results"]).ok();
@@ -62,6 +64,12 @@ fn a_machine_takes_its_drain_and_its_sick_gpus_along_to_another_name() {
     cluster.ares(&["nodes", "n07"]).ok().shows(&["OUT", "broken PSU"]);
     cluster.ares(&["node", "resume", "n07"]).ok();
     cluster.ares(&["nodes", "n07"]).ok().shows(&["READY", "6/8", "XID 48", "ares gpu release n07:3"]);
+    cluster.until("the old name is gone", |cluster| !cluster.ares(&["nodes", "-o", "name"]).out.contains("gpus"));
+    assert_eq!(cluster.ares(&["logs", &earlier]).ok().out, "before\n");
+    cluster.ares(&["show", &earlier]).ok().shows(&["on gpus: SUCCEEDED", "Output     on n07 in /"]);
+    let served = crate::reports::page(&cluster.servers[0], &format!("/v1/jobs/{earlier}/output"));
+    assert!(served.contains("before"), "{served}");
+    cluster.ares(&["audit"]).ok().shows(&["node n07", "renamed from gpus"]);
 }
 
 #[test]

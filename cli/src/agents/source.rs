@@ -115,12 +115,16 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: Which) -> Result<
     let Some(node) = past.nodes.get(at) else { return Ok(None) };
     let list = async |client: Client| client.list_nodes(v1::ListNodesRequest::default()).await;
     let nodes = follower.call(job.id, list).await?.nodes;
-    let address = nodes.into_iter().find(|candidate| candidate.name == *node).map(|node| node.address);
-    let address = address.ok_or_else(|| {
+    let machine = called(nodes, node).ok_or_else(|| {
         Failure::new(NOT_FOUND, format!("node {node}, which has the output of job {}, is no longer known", job.id))
             .advise("the output can be read again once the agent of that machine has joined again")
     })?;
-    Ok(Some(of(past.token, node, address)))
+    Ok(Some(of(past.token, &machine.name, machine.address)))
+}
+
+/// The machine that has this name, or had it when an attempt ran there.
+pub fn called(nodes: Vec<v1::Node>, name: &str) -> Option<v1::Node> {
+    nodes.into_iter().find(|node| node.name == name || node.former_names.iter().any(|former| former == name))
 }
 
 /// Whether the agent does not take the permit.

@@ -7,6 +7,7 @@ use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
 use serde_json::{Value, json};
 
+use super::source::called;
 use crate::connect::shown_user;
 use crate::output;
 use crate::words::moment;
@@ -72,8 +73,10 @@ pub async fn whereabouts(client: &Client, job: &v1::Job) -> Option<Whereabouts> 
         (_, Some(last)) => {
             let node = last.nodes.first()?.clone();
             let nodes = client.list_nodes(v1::ListNodesRequest::default()).await.ok()?.nodes;
-            let found = nodes.into_iter().find(|candidate| candidate.name == node);
-            (node, found.map(|node| node.address), last.token)
+            match called(nodes, &node) {
+                Some(machine) => (machine.name, Some(machine.address), last.token),
+                None => (node, None, last.token),
+            }
         }
         (None, None) => return None,
     };

@@ -140,6 +140,7 @@ fn a_machine_is_printed_as_before() {
     let machine = v1::Node {
         id: 4,
         name: "n1".into(),
+        former_names: vec!["n0".into()],
         address: "n1:7402".into(),
         epoch: 2,
         version: "0.2.0".into(),

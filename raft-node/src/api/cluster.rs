@@ -159,8 +159,13 @@ impl v1::cluster_server::Cluster for Api {
         let silent = self.unheard(&state);
         let hidden = hidden(&state, &silent);
         let mut left = state.nodes.range((after, Bound::Unbounded)).filter(|(id, _)| !hidden.contains(id)).peekable();
-        let nodes: Vec<v1::Node> =
+        let mut nodes: Vec<v1::Node> =
             left.by_ref().take(limit).map(|(id, node)| self.node(&state, *id, node, silent.contains(id))).collect();
+        for (old, new) in renamed(&state, &hidden) {
+            if let Ok(at) = nodes.binary_search_by_key(&new.0, |node| node.id) {
+                nodes[at].former_names.push(state.node_name(old).to_owned());
+            }
+        }
         let last = nodes.last().filter(|_| left.peek().is_some());
         let next_page = last.map(|node| node.id.to_string()).unwrap_or_default();
         Ok(Response::new(v1::ListNodesReply { nodes, revision: state.meta.rev.0, next_page }))
@@ -366,6 +371,7 @@ impl Api {
         v1::Node {
             id: id.0,
             name: node.name.clone(),
+            former_names: Vec::new(),
             address: node.address.clone(),
             epoch: node.epoch,
             version: node.version.clone(),
@@ -431,6 +437,21 @@ pub(super) fn hidden(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeI
         })
     };
     left.into_iter().filter(has_moved).chain(removed.iter().copied()).collect()
+}
+
+/// For each [hidden] node whose machine has another name by now, the node of that name.
+pub(super) fn renamed(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeId> {
+    if hidden.is_empty() {
+        return BTreeMap::new();
+    }
+    let mut newest = BTreeMap::new();
+    for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
+        let this = (node.value.registered_clock_ms, *id);
+        let known = newest.entry(node.value.machine_id).or_insert(this);
+        *known = this.max(*known);
+    }
+    let present = |id: &NodeId| Some((*id, newest.get(&state.nodes.get(id)?.value.machine_id)?.1));
+    hidden.iter().filter_map(present).collect()
 }
 
 fn was_removed(node: &Node) -> bool {

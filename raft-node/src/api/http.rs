@@ -23,7 +23,9 @@ impl web::Host for Api {
 
     fn agent(&self, node: &str) -> Option<Transport> {
         let state = self.replica.state();
-        let address = &state.nodes.get(state.index.node_by_name.get(node)?)?.value.address;
+        let id = state.index.node_by_name.get(node)?;
+        let renamed = super::cluster::renamed(&state, &super::cluster::hidden(&state, &self.unheard(&state)));
+        let address = &state.nodes.get(renamed.get(id).unwrap_or(id))?.value.address;
         // Another cluster's agent may have taken the address, and has attempts with the same tokens.
         let identity = Identity::new(&self.cluster, "").ok()?.trusting(self.replica.tls());
         Client::new(Vec::new(), identity).transport_to_agent(address).ok()

@@ -31,7 +31,7 @@ mod plan;
 mod policy;
 mod preempt;
 mod register;
-mod renamed;
+pub(crate) mod renamed;
 mod report;
 mod requests;
 mod reservation;

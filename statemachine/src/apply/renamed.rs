@@ -9,7 +9,7 @@ use crate::record::{Node, NodeAdmin};
 use crate::state::State;
 
 /// The machine's record under its last name, if it comes with another one. `known`: the node that has the new name.
-pub(super) fn former(state: &State, register: &RegisterNode, known: Option<NodeId>) -> Option<Node> {
+pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeId>) -> Option<Node> {
     let is_left = |node: &Node| matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED));
     if state.meta.level < 2 || known.and_then(|id| state.nodes.get(&id)).is_some_and(|node| !is_left(&node.value)) {
         return None;

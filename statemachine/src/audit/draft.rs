@@ -2,7 +2,7 @@
 //! leader and the machines do by themselves.
 
 use super::values::{Kind, Values};
-use crate::apply::RELEASED;
+use crate::apply::{RELEASED, renamed};
 use crate::command::{Command, NewOrder, NodeOut, ShutOut, UpdateJob};
 use crate::id::JobId;
 use crate::people::{ACCOUNTS, CreateToken, NEWCOMERS};
@@ -40,8 +40,14 @@ impl Draft {
             Command::CreateReservation(create) => return set(Kind::Reservation, &create.name),
             Command::EndReservation { name } => return set(Kind::Reservation, name),
 
-            Command::RegisterNode(new) if !state.index.node_by_name.contains_key(&new.name) => {
-                (format!("node {}", new.name), format!("joined from {} with {} GPUs", new.address, new.gpus.len()))
+            Command::RegisterNode(new) => {
+                let known = state.index.node_by_name.get(&new.name).copied();
+                let change = match renamed::former(state, new, known) {
+                    Some(former) => format!("renamed from {}, at {}", former.name, new.address),
+                    None if known.is_some() => return None,
+                    None => format!("joined from {} with {} GPUs", new.address, new.gpus.len()),
+                };
+                (format!("node {}", new.name), change)
             }
             Command::RemoveNode { node: id } => (node(*id), "removed".to_owned()),
             Command::ShutOut(ShutOut::Node(id)) => (node(*id), "shut out".to_owned()),
@@ -100,7 +106,6 @@ impl Draft {
 
             Command::SubmitJob(_)
             | Command::Plan(_)
-            | Command::RegisterNode(_)
             | Command::GpuHealth(_)
             | Command::Report(_)
             | Command::NodeSilent { .. }
