@@ -39,3 +39,4 @@ mod start;
 mod steering;
 mod survivor;
 mod topology;
+mod usage;

@@ -51,7 +51,7 @@ fn answers_are_what_the_commands_print() {
     cluster.until_state(&job, "SUCCEEDED");
     let mut printed = cluster.json(&["show", &job]);
     // Where the output lies is asked of the machine.
-    printed.as_object_mut().expect("keys").remove("output");
+    printed.as_object_mut().expect("keys").retain(|key, _| !["output", "usage"].contains(&key.as_str()));
     assert_eq!(get(&cluster, &format!("/v1/jobs/{job}")), printed);
 
     // What a submission leaves out means the same.

@@ -120,6 +120,7 @@ impl Rpc {
             // Served on the agent's own port.
             Rpc::AgentLogsReadLog
             | Rpc::AgentLogsSendInput
+            | Rpc::AgentLogsMeasure
             | Rpc::AgentFilesFetchFiles
             | Rpc::AgentStepsTalk => (Owner, Nothing),
             Rpc::AgentLogsIdentify | Rpc::AgentFilesLook => (Replica, Nothing),

@@ -183,6 +183,10 @@ impl AgentLogs for Older {
         Err(Status::unimplemented("not part of this"))
     }
 
+    async fn measure(&self, _: Request<v1::MeasureRequest>) -> Result<Response<v1::MeasureReply>, Status> {
+        Err(Status::unimplemented("not part of this"))
+    }
+
     async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::IdentifyReply>, Status> {
         let MachineFacts { machine_id, boot_id, .. } = machine();
         Ok(Response::new(v1::IdentifyReply { machine_id, boot_id, instance: vec![1; 16].into(), ..Default::default() }))

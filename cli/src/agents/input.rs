@@ -293,6 +293,13 @@ mod tests {
             Err(Status::unimplemented(""))
         }
 
+        async fn measure(
+            &self,
+            _: Request<proto::v1::MeasureRequest>,
+        ) -> Result<Response<proto::v1::MeasureReply>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
         async fn identify(&self, _: Request<IdentifyRequest>) -> Result<Response<IdentifyReply>, Status> {
             Err(Status::unimplemented(""))
         }

@@ -5,6 +5,7 @@ pub mod files;
 pub mod input;
 mod lines;
 pub mod logs;
+pub mod measured;
 pub mod source;
 pub mod steps;
 pub mod whereabouts;

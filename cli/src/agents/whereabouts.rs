@@ -12,6 +12,9 @@ use crate::connect::shown_user;
 use crate::output;
 use crate::words::moment;
 
+/// `ares show` does not wait longer for a silent machine.
+pub const PATIENCE: Duration = Duration::from_secs(1);
+
 /// Where the newest attempt's output lies, and how long it is kept.
 pub struct Whereabouts {
     pub node: String,
@@ -65,8 +68,6 @@ impl fmt::Display for Whereabouts {
 
 /// `None` if there is no output, or if the attempt's machine is no longer known.
 pub async fn whereabouts(client: &Client, job: &v1::Job) -> Option<Whereabouts> {
-    /// `ares show` does not wait longer for a silent machine.
-    const PATIENCE: Duration = Duration::from_secs(1);
     let last = job.attempts.last().filter(|_| job.token == 0);
     let (node, address, token) = match (job.parts.first(), last) {
         (Some(part), None) => (part.node.clone(), Some(part.address.clone()), job.token),
@@ -82,7 +83,8 @@ pub async fn whereabouts(client: &Client, job: &v1::Job) -> Option<Whereabouts> 
     };
     let asked = async {
         let transport = client.transport_to_agent(&address?).ok()?;
-        let request = v1::IdentifyRequest { token, permit: own_permit(client, job).await };
+        let permit = if job.result.is_some() { own_permit(client, job).await } else { None };
+        let request = v1::IdentifyRequest { token, permit };
         Some(AgentLogsClient::new(transport).identify(request).await.ok()?.into_inner())
     };
     let agent = tokio::time::timeout(PATIENCE, asked).await.ok().flatten().unwrap_or_default();
@@ -98,10 +100,10 @@ pub async fn whereabouts(client: &Client, job: &v1::Job) -> Option<Whereabouts> 
     })
 }
 
-/// A permit for the output of the user's own ended job, in a secure cluster. With one for another's job the audit log would
+/// A permit for the output of the user's own job, in a secure cluster. With one for another's job the audit log would
 /// tell that its output was read.
-async fn own_permit(client: &Client, job: &v1::Job) -> Option<v1::Permit> {
-    if !client.is_encrypted() || job.result.is_none() || shown_user(client).await.ok()? != job.user {
+pub async fn own_permit(client: &Client, job: &v1::Job) -> Option<v1::Permit> {
+    if !client.is_encrypted() || shown_user(client).await.ok()? != job.user {
         return None;
     }
     let mut updates = client.watch_job(v1::WatchJobRequest { job_id: job.id, output: true }).await.ok()?;

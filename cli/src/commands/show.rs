@@ -6,7 +6,8 @@ use proto::json::{Ran, run_ms};
 use proto::v1;
 
 use crate::Global;
-use crate::agents::whereabouts::whereabouts;
+use crate::agents::measured::{self, Measured, measure};
+use crate::agents::whereabouts::{PATIENCE, whereabouts};
 use crate::array;
 use crate::connect::calls::{known, read_mode};
 use crate::connect::{client, runtime, times};
@@ -44,13 +45,13 @@ pub fn run(args: Args, global: Global) -> Outcome {
             Ok(ExitCode::SUCCESS)
         });
     }
-    let (job, ran, output, more) = runtime()?.block_on(async {
+    let (job, ran, output, uses, more) = runtime()?.block_on(async {
         let job_id = args.job.resolve(&client).await?;
         let job = client.get_job(v1::GetJobRequest { job_id, read }).await.map_err(|error| known(error, job_id))?;
         let ran = if global.output == Format::Name { None } else { times::of(&client, &job).await };
-        let output = match global.output {
-            Format::Name => None,
-            _ => whereabouts(&client, &job).await,
+        let (output, uses) = match global.output {
+            Format::Name => (None, Vec::new()),
+            _ => tokio::join!(whereabouts(&client, &job), measure(&client, &job, PATIENCE)),
         };
         let mut more = Vec::new();
         if global.output == Format::Table {
@@ -73,17 +74,18 @@ pub fn run(args: Args, global: Global) -> Outcome {
             more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|told| ("Cut off", told)));
             more.extend(draining::told(&client, &job).await.map(|told| ("Draining", told)));
         }
-        Ok::<_, Failure>((job, ran, output, more))
+        Ok::<_, Failure>((job, ran, output, uses, more))
     })?;
     match global.output {
         Format::Json | Format::Jsonl => {
             let mut shown = proto::json::job_that_ran(&job, ran);
             shown["output"] = output.map_or(serde_json::Value::Null, |output| output.json());
+            shown["usage"] = uses.iter().map(Measured::json).collect();
             output::json(&shown);
         }
         Format::Name => println!("{}", job.id),
         Format::Table => {
-            print(&job, ran);
+            print(&job, ran, &uses);
             more.iter().for_each(|(name, value)| line(name, value));
         }
     }
@@ -125,11 +127,12 @@ impl Part {
     }
 }
 
-fn print(job: &v1::Job, ran: Option<Ran>) {
+fn print(job: &v1::Job, ran: Option<Ran>, uses: &[Measured]) {
     let spec = job.spec.clone().unwrap_or_default();
     print_state(job, &spec.name);
     print_wishes(job, spec);
     print_course(job, ran);
+    measured::lines(uses).iter().for_each(|(name, value)| line(name, value));
     print_attempts(job);
 }
 

@@ -207,6 +207,12 @@ impl Core {
         self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.see_load(load));
     }
 
+    /// The attempts whose processes run, with their GPUs.
+    pub fn at_work(&self) -> impl Iterator<Item = (u64, &[String])> {
+        let parts = self.parts.iter().filter(|(_, part)| part.is_alive() && part.has_started());
+        parts.map(|(token, part)| (*token, part.gpus.as_slice()))
+    }
+
     /// Whether an attempt whose launch was held up is still to start, and its present deadline. Without a session nothing
     /// has been said against it.
     pub fn held_up(&self, token: u64) -> Option<u64> {

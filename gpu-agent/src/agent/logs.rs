@@ -16,7 +16,10 @@ use futures::{Stream, StreamExt};
 use proto::v1::agent_files_server::AgentFilesServer;
 use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
 use proto::v1::agent_steps_server::AgentStepsServer;
-use proto::v1::{IdentifyReply, IdentifyRequest, InputPiece, InputWanted, LogChunk, Permit, ReadLogRequest};
+use proto::v1::{
+    IdentifyReply, IdentifyRequest, InputPiece, InputWanted, LogChunk, MeasureReply, MeasureRequest, Permit,
+    ReadLogRequest,
+};
 use proto::{error, reason};
 use rustix::fs::{OFlags, SeekFrom, seek};
 use tokio::net::{TcpListener, TcpStream};
@@ -31,6 +34,7 @@ use trust::{Accepted, Met, Role, Tls, Via, accounts};
 
 use super::attempts::{Attempts, is_held};
 use super::input::Inputs;
+use super::meter::Meter;
 use super::needs::Needs;
 use super::readers::Readers;
 use super::retention::Why;
@@ -59,6 +63,7 @@ pub struct Logs {
     pub identity: IdentifyReply,
     pub readers: Readers,
     pub needs: Needs,
+    pub meter: Meter,
 }
 
 /// Serves logs, input, left files and steps on the agent's port. `tls`: of a secure cluster.
@@ -161,6 +166,17 @@ impl AgentLogs for Logs {
         let may_know = token != 0 && self.check_reader(token, permit.as_ref(), caller.as_ref()).is_ok();
         let left_running = if may_know { block_in_place(|| self.attempts.left_running(token)) } else { Vec::new() };
         Ok(Response::new(IdentifyReply { left_running, ..self.identity.clone() }))
+    }
+
+    async fn measure(&self, request: Request<MeasureRequest>) -> Result<Response<MeasureReply>, Status> {
+        self.check_cluster(&request)?;
+        let caller = request.extensions().get::<Met>().cloned();
+        let MeasureRequest { token, permit } = request.into_inner();
+        self.check_reader(token, permit.as_ref(), caller.as_ref())?;
+        block_in_place(|| {
+            self.attempts.kept(token).map_err(|_| missing(&self.attempts, token))?;
+            Ok(Response::new(self.meter.measure(token)))
+        })
     }
 
     async fn read_log(&self, request: Request<ReadLogRequest>) -> Result<Response<Chunks>, Status> {

@@ -36,6 +36,7 @@ pub mod logs;
 pub(crate) mod look;
 pub mod machine;
 mod meeting;
+pub mod meter;
 pub mod missing;
 mod mounts;
 mod namespaces;

@@ -28,6 +28,7 @@ use super::home::Home;
 use super::identity::{Identity, Joined};
 use super::launcher::Order;
 use super::meeting::Unreached;
+use super::meter::Meter;
 use super::namespaces::Namespaces;
 use super::needs::Needs;
 use super::neighbours::Neighbours;
@@ -194,6 +195,7 @@ struct Agent {
     neighbours: Neighbours,
     driver: Driver,
     conditions: Conditions,
+    meter: Meter,
     turnover: Turnover,
     /// Runs the tasks that may wait for a file.
     lane: Lane,

@@ -126,14 +126,14 @@ fn number(group: &Group, file: &str, name: &str) -> Option<u64> {
     field(&fs::read_to_string(group.path.join(file)).ok()?, name)
 }
 
-fn in_use(group: &Group) -> u64 {
+pub(super) fn in_use(group: &Group) -> u64 {
     let names = if group.is_v2 { ["anon", "shmem"] } else { ["total_rss", "total_shmem"] };
     let stat = fs::read_to_string(group.path.join("memory.stat")).unwrap_or_default();
     names.iter().filter_map(|name| field(&stat, name)).sum()
 }
 
 /// Most bytes that the group had at any time, with its part of the kernel's cache.
-fn most(group: &Group) -> Option<u64> {
+pub(super) fn most(group: &Group) -> Option<u64> {
     let file = if group.is_v2 { "memory.peak" } else { "memory.max_usage_in_bytes" };
     fs::read_to_string(group.path.join(file)).ok()?.trim().parse().ok()
 }
@@ -185,7 +185,7 @@ fn too_large(mut all: Vec<(u64, i32)>, limit: u64) -> Vec<i32> {
     found
 }
 
-fn kib(text: &str, names: [&str; 2]) -> u64 {
+pub(super) fn kib<const N: usize>(text: &str, names: [&str; N]) -> u64 {
     names.iter().filter_map(|name| field(text, name)).sum()
 }
 

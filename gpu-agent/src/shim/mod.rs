@@ -16,6 +16,7 @@ pub mod descriptors;
 mod devices;
 pub mod file_size;
 mod gauge;
+pub mod glance;
 pub mod groups;
 pub mod inside;
 pub mod limits;

@@ -364,7 +364,7 @@ pub struct Pid {
 }
 
 /// Milliseconds of a clock tick in /proc.
-const TICK_MS: i64 = 10;
+pub(super) const TICK_MS: i64 = 10;
 
 impl Pid {
     /// The calling process, under its number in `proc` (which may show another PID namespace).

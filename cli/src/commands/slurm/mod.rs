@@ -17,6 +17,7 @@ mod squeue;
 mod squeue_fields;
 mod srun;
 mod sshare;
+mod sstat;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -48,7 +49,7 @@ const COMMON: &[Opt] = &[
 
 type Run = fn(Line, &Global) -> Result<ExitCode, Fault>;
 
-static ALL: [(&Program, Run); 12] = [
+static ALL: [(&Program, Run); 13] = [
     (&sbatch::PROGRAM, sbatch::run),
     (&srun::PROGRAM, srun::run),
     (&salloc::PROGRAM, salloc::run),
@@ -60,6 +61,7 @@ static ALL: [(&Program, Run); 12] = [
     (&sacctmgr::PROGRAM, sacctmgr::run),
     (&sprio::PROGRAM, sprio::run),
     (&sshare::PROGRAM, sshare::run),
+    (&sstat::PROGRAM, sstat::run),
     (&seff::PROGRAM, seff::run),
 ];
 

@@ -70,7 +70,9 @@ impl Agent {
     }
 
     fn take_faults(&mut self) {
-        self.conditions.loads().iter().for_each(|(gpu, load)| self.core.see_load(gpu, *load));
+        let loads = self.conditions.loads();
+        loads.iter().for_each(|(gpu, load)| self.core.see_load(gpu, *load));
+        self.meter.see(self.core.at_work(), &loads);
         let heard = self.backend.drain_health();
         heard
             .iter()

@@ -37,6 +37,7 @@ use crate::agent::launcher::{Launcher, Order, Setup};
 use crate::agent::logs::{self, Logs};
 use crate::agent::machine::{self, Hardware};
 use crate::agent::meeting::Unreached;
+use crate::agent::meter::Meter;
 use crate::agent::namespaces::Namespaces;
 use crate::agent::needs::Needs;
 use crate::agent::neighbours::{Neighbours, alive_in};
@@ -103,7 +104,8 @@ impl Agent {
         let named = (&*machine.name, tls.is_some());
         let needs = Needs::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), &options.shim);
         let access = Access::to(attempts.root(), &machine.accounts);
-        let logs = (inputs.clone(), attempts.clone(), needs.clone());
+        let meter = Meter::new(attempts.clone());
+        let logs = (inputs.clone(), attempts.clone(), needs.clone(), meter.clone());
         let (address, time) = serve_logs(&options, &identity, logs, cluster.clone(), &lane.handle, tls.clone()).await?;
         let facts = machine.facts(&options, &identity, address.port());
         let namespace = machine.namespace();
@@ -168,6 +170,7 @@ impl Agent {
             neighbours: Neighbours::of(&facts.gpus),
             driver: Driver::of(&hardware.notes),
             conditions: Conditions::default(),
+            meter,
             turnover,
             lane,
             sick: Vec::new(),
@@ -290,6 +293,7 @@ impl Agent {
             lane.spawn(self.accounts.clone().watch(self.senders.events.clone())),
             lane.spawn(self.needs.clone().watch(self.senders.events.clone())),
             lane.spawn(self.access.clone().watch()),
+            lane.spawn(self.meter.clone().watch()),
             lane.spawn(self.containers.clone().watch()),
         ];
         if let Some(kind) = namespace {
@@ -534,7 +538,7 @@ fn in_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> Result
 async fn serve_logs(
     options: &Options,
     identity: &Identity,
-    (inputs, attempts, needs): (Inputs, Attempts, Needs),
+    (inputs, attempts, needs, meter): (Inputs, Attempts, Needs, Meter),
     cluster: Arc<Mutex<String>>,
     lane: &Handle,
     tls: Option<Tls>,
@@ -554,7 +558,7 @@ async fn serve_logs(
     };
     let time = ClusterTime::default();
     let readers = Readers { tls: tls.clone(), time: time.clone() };
-    let logs = Logs { attempts, inputs, cluster: Box::new(cluster), identity, readers, needs };
+    let logs = Logs { attempts, inputs, cluster: Box::new(cluster), identity, readers, needs, meter };
     logs::serve(logs, listener, lane, tls);
     Ok((address, time))
 }
