@@ -67,7 +67,7 @@ fn a_machine_takes_its_drain_its_sick_gpus_and_its_output_along_to_another_name(
     cluster.until("the old name is gone", |cluster| !cluster.ares(&["nodes", "-o", "name"]).out.contains("gpus"));
     assert_eq!(cluster.ares(&["logs", &earlier]).ok().out, "before\n");
     cluster.ares(&["show", &earlier]).ok().shows(&["on gpus: SUCCEEDED", "Output     on n07 in /"]);
-    let served = crate::reports::page(&cluster.servers[0], &format!("/v1/jobs/{earlier}/output"));
+    let served = crate::reports::page(&cluster.servers[0], &format!("/v1/jobs/{earlier}/logs"));
     assert!(served.contains("before"), "{served}");
     cluster.ares(&["audit"]).ok().shows(&["node n07", "renamed from gpus"]);
 }

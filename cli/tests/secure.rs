@@ -413,6 +413,12 @@ fn a_jobs_output_is_for_its_owner_the_owners_of_its_tenant_and_operators() {
     cluster.until_state(job, "RUNNING");
     let exec = ["exec", job, "--", "echo", "inside"];
     assert_eq!(by(&alice, &cluster, &exec).ok().out, "inside\n");
+    let tells = |reader: &str, told: &str| by(reader, &cluster, &["show", job]).ok().out.contains(told);
+    cluster.until("she is told what it uses", |_| tells(&alice, " MiB of memory (at most "));
+    // Where the tests run as root, the machine tells root.
+    if account() != "root" {
+        cluster.until("others are not", |_| tells(&bob, "not known, as it is told to the job's user"));
+    }
     for other in [&bob, &carol, &oscar] {
         by(other, &cluster, &exec).refused(4, &["to run commands in it takes alice or an admin [NOT_OWNER]"]);
     }
