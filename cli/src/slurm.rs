@@ -16,6 +16,7 @@ pub mod layout;
 pub mod listed;
 pub mod nodes;
 pub mod partitions;
+pub mod precedence;
 pub mod request;
 pub mod seen;
 pub mod states;

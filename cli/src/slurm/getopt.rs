@@ -32,6 +32,8 @@ pub struct Said {
 pub struct Line {
     pub said: Vec<Said>,
     pub operands: Vec<String>,
+    /// So many of the first options were not typed: the environment or a script says them.
+    pub inherited: usize,
 }
 
 impl Line {
@@ -80,10 +82,14 @@ impl Program {
     pub fn said_by(&self, variable: impl Fn(&str) -> Option<String>) -> Line {
         let one = |(name, option): &(&str, &'static str)| {
             let value = variable(name)?;
+            let needs_value = self.all().any(|it| it.long == *option && it.takes == Takes::Value);
+            if needs_value && value.is_empty() {
+                return None;
+            }
             let has_value = self.all().any(|it| it.long == *option && it.takes != Takes::Nothing);
             Some(Said { name: option, value: Some(value).filter(|value| has_value && !value.is_empty()) })
         };
-        Line { said: self.variables.iter().filter_map(one).collect(), operands: Vec::new() }
+        Line { said: self.variables.iter().filter_map(one).collect(), ..Line::default() }
     }
 
     /// Reads the words behind the program's name. Options that can't be had are refused by name.
@@ -263,8 +269,8 @@ mod tests {
     fn the_environment_says_options_behind_the_command_line() {
         let set = |name: &str| (name != "SX_NODE").then(|| "%i".to_owned());
         let line = PROGRAM.read(["-o".to_owned(), "%j".to_owned()]).unwrap_or_default();
-        let line = line.behind(PROGRAM.said_by(set));
+        let line = line.over(PROGRAM.said_by(set));
         assert_eq!((line.value("format"), line.has("array"), line.has("node")), (Some("%j"), true, false));
-        assert_eq!(line.values("format").collect::<Vec<_>>(), ["%i", "%j"]);
+        assert_eq!(line.values("format").collect::<Vec<_>>(), ["%j"]);
     }
 }

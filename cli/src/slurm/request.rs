@@ -76,7 +76,7 @@ fn spelled_out(line: &Line) -> Result<Line, Fault> {
     let gpus = |value: &str| super::gpus(value).1;
     let mut more: Vec<(&'static str, u32)> = Vec::new();
     if let Some(each) = line.number("ntasks-per-gpu")? {
-        let gres = line.list("gres").into_iter().find(|one| one.split([':', '/']).any(|word| word == "gpu"));
+        let gres = line.list("gres").into_iter().rfind(|one| one.split([':', '/']).any(|word| word == "gpu"));
         let of_node =
             line.value("gpus-per-node").or(gres.as_deref().map(|gres| gres.trim_start_matches("gres/"))).map(gpus);
         more.push(match (line.value("gpus").map(gpus), of_node, line.number("ntasks")?) {
@@ -92,7 +92,7 @@ fn spelled_out(line: &Line) -> Result<Line, Fault> {
     }
     // What the line says itself comes later, and counts.
     let said = more.into_iter().map(|(name, count)| Said { name, value: Some(count.to_string()) }).collect();
-    Ok(line.clone().behind(Line { said, operands: Vec::new() }))
+    Ok(line.clone().behind(Line { said, ..Line::default() }))
 }
 
 /// The options of Ares for a job. `name`: that of one whose user names none.
@@ -103,7 +103,10 @@ pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<Str
     let is_told = tasks.nodes.is_some() || line.has("gpus");
     let is_wide = !is_told && tasks.all.is_some_and(|all| all > 1);
     let partitions = partitions::all(client, is_alone || is_wide).await?;
-    let chosen = partitions::chosen(&partitions, &line.list("partition"))?;
+    // Of several the last option counts, which may be a list.
+    let named = line.value("partition").unwrap_or_default().split(',').map(str::trim);
+    let named: Vec<String> = named.filter(|name| !name.is_empty()).map(str::to_owned).collect();
+    let chosen = partitions::chosen(&partitions, &named)?;
     let machines = if is_alone || is_wide { nodes::all(client).await? } else { Vec::new() };
     let is_there = |node: &&v1::Node| chosen.iter().any(|partition| partitions::has(partition, &node.name));
     let machines: Vec<&v1::Node> = machines.iter().filter(is_there).collect();
@@ -353,7 +356,7 @@ mod tests {
 
     fn line(options: &[(&'static str, &str)]) -> Line {
         let said = |one: &(&'static str, &str)| Said { name: one.0, value: Some(one.1.to_owned()) };
-        Line { said: options.iter().map(said).collect(), operands: Vec::new() }
+        Line { said: options.iter().map(said).collect(), ..Line::default() }
     }
 
     fn tasks(options: &[(&'static str, &str)]) -> Tasks {

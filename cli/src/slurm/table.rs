@@ -107,7 +107,7 @@ mod tests {
 
     fn told(format: &str, options: &[(&'static str, &str)]) -> Vec<String> {
         let said = |one: &(&'static str, &str)| Said { name: one.0, value: Some(one.1.to_owned()) };
-        let line = Line { said: options.iter().map(said).collect(), operands: Vec::new() };
+        let line = Line { said: options.iter().map(said).collect(), ..Line::default() };
         let table = Table::new(format, &COLUMNS, &line);
         table.map_or_else(|fault| vec![fault.lines("sacct")], |table| table.lines(&["CANCELLED"]))
     }

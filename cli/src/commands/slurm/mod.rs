@@ -93,7 +93,7 @@ fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, Fa
         print!("{}", help(program));
         return Ok(ExitCode::SUCCESS);
     }
-    let line = line.behind(program.said_by(|name| std::env::var(name).ok()));
+    let line = line.over(program.said_by(|name| std::env::var(name).ok()));
     let named = line.list("clusters");
     if let Some(other) = named.iter().find(|name| ![CLUSTER, "all"].contains(&name.as_str())) {
         return Err(Fault::new(format!("No cluster {other:?} known by database.")));

@@ -57,16 +57,20 @@ pub static PROGRAM: Program = Program {
         ("SBATCH_ACCOUNT", "account"),
         ("SBATCH_ARRAY_INX", "array"),
         ("SBATCH_CONSTRAINT", "constraint"),
+        ("SBATCH_CPUS_PER_GPU", "cpus-per-gpu"),
+        ("SBATCH_ERROR", "error"),
         ("SBATCH_EXCLUSIVE", "exclusive"),
         ("SBATCH_EXPORT", "export"),
         ("SBATCH_GPUS", "gpus"),
         ("SBATCH_GPUS_PER_NODE", "gpus-per-node"),
         ("SBATCH_GPUS_PER_TASK", "gpus-per-task"),
+        ("SBATCH_GRES", "gres"),
         ("SBATCH_JOB_NAME", "job-name"),
         ("SBATCH_MEM_PER_CPU", "mem-per-cpu"),
         ("SBATCH_MEM_PER_GPU", "mem-per-gpu"),
         ("SBATCH_MEM_PER_NODE", "mem"),
         ("SBATCH_OPEN_MODE", "open-mode"),
+        ("SBATCH_OUTPUT", "output"),
         ("SBATCH_PARTITION", "partition"),
         ("SBATCH_QOS", "qos"),
         ("SBATCH_RESERVATION", "reservation"),
@@ -83,7 +87,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     if let Some(stray) = lines.operands.first() {
         return Err(Fault::new(format!("Invalid directive found in batch script: {stray}")));
     }
-    let line = line.behind(lines);
+    let line = line.over(lines);
     if line.value("input").is_some_and(|file| file != "/dev/null") {
         return Err(Fault::new("--input can't be had: write <FILE behind the command that reads it"));
     }

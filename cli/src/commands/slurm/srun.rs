@@ -92,6 +92,8 @@ pub static PROGRAM: Program = Program {
     options: &[OPTIONS, SHARED, COMMON],
     aliases: ALIASES,
     variables: &[
+        ("SLURM_ACCOUNT", "account"),
+        ("SLURM_CONSTRAINT", "constraint"),
         ("SLURM_EXPORT_ENV", "export"),
         ("SLURM_GPUS_PER_TASK", "gpus-per-task"),
         ("SLURM_KILL_BAD_EXIT", "kill-on-bad-exit"),
@@ -99,6 +101,9 @@ pub static PROGRAM: Program = Program {
         ("SLURM_NTASKS", "ntasks"),
         ("SLURM_NTASKS_PER_NODE", "ntasks-per-node"),
         ("SLURM_OPEN_MODE", "open-mode"),
+        ("SLURM_PARTITION", "partition"),
+        ("SLURM_QOS", "qos"),
+        ("SLURM_RESERVATION", "reservation"),
         ("SLURM_WAIT", "wait"),
         ("SRUN_CPUS_PER_TASK", "cpus-per-task"),
     ],
@@ -247,8 +252,7 @@ fn step(line: &Line, job_id: u64, places: &[Place]) -> Result<Step, Fault> {
 
 /// The options that were typed, without those that the environment says.
 fn typed(line: &Line) -> &[Said] {
-    let set = PROGRAM.said_by(|name| std::env::var(name).ok()).said.len();
-    line.said.get(set..).unwrap_or_default()
+    line.said.get(line.inherited..).unwrap_or_default()
 }
 
 fn wanted(line: &Line) -> Result<Wanted, Fault> {
@@ -259,7 +263,7 @@ fn wanted(line: &Line) -> Result<Wanted, Fault> {
     let is_typed = |name: &str| typed(line).iter().any(|said| said.name == name);
     let count = |name: &str| line.value(name).and_then(|value| value.rsplit([':', '=']).next()?.parse::<u32>().ok());
     let nodes: Option<u32> = line.value("nodes").and_then(|nodes| nodes.split(['-', ',']).next()?.parse().ok());
-    let gres = line.values("gres").flat_map(|value| value.split(',')).find(|one| one.contains("gpu"));
+    let gres = line.value("gres").unwrap_or_default().split(',').find(|one| one.contains("gpu"));
     let of_gres = |gres: &str| gres.rsplit(':').next().and_then(|count| count.parse().ok()).unwrap_or(1);
     let of_node = count("gpus-per-node").or(gres.map(of_gres));
     let gpus = match (count("gpus"), of_node, count("gpus-per-task")) {
@@ -389,13 +393,12 @@ async fn run_within(line: &Line, spec: &v1::JobSpec, follower: &Follower, job_id
 
 /// The line without what the job has seen to, and with the numbers of tasks that it was submitted with.
 fn of_step(line: &Line, submitted: &BTreeMap<String, String>) -> Line {
-    let set = line.said.len() - typed(line).len();
-    let mut said = line.said[..set].to_vec();
+    let mut said = line.said[..line.inherited].to_vec();
     said.extend(typed(line).iter().filter(|said| OF_STEP.contains(&said.name)).cloned());
     for (name, variable) in [("ntasks", "SLURM_NTASKS"), ("ntasks-per-node", "SLURM_NTASKS_PER_NODE")] {
         said.extend(submitted.get(variable).map(|count| Said { name, value: Some(count.clone()) }));
     }
-    Line { said, operands: line.operands.clone() }
+    Line { said, ..line.clone() }
 }
 
 /// Runs one task that has this terminal or an image as the only process of a job, by `ares run`.
