@@ -1,6 +1,8 @@
 //! `ares resubmit`: runs jobs again that have ended, or of an array the tasks that failed. Each becomes a new job with a new
 //! id, which names the old one.
 
+mod order;
+
 use std::process::ExitCode;
 
 use proto::{Client, v1};
@@ -16,11 +18,12 @@ use crate::job::submission::refused;
 use crate::output::{self, Format};
 use crate::selectors::{Found, Target, Tasks, Word};
 use crate::texts::again::Ended;
-use crate::values::{duration_ms, size_mib};
+use crate::values::{size_mib, with_unit_ms};
+use order::{New, Parent};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The new job asks for the same and has the same variables. It waits for no other job.
+The new job asks for the same and has the same variables. Jobs that are run again together wait for each other as the old ones did, and for no other job.
 
 EXAMPLES:
   ares resubmit --failed 17                 # of array 17 the tasks that failed
@@ -47,7 +50,7 @@ pub struct Args {
 
 /// A job that has ended, and of an array the tasks to run again.
 #[derive(Debug, PartialEq)]
-struct Old {
+pub struct Old {
     id: u64,
     tasks: Vec<v1::IndexRange>,
 }
@@ -62,7 +65,7 @@ struct Changes {
 pub fn run(args: Args, global: Global) -> Outcome {
     let limit_ms = args.time_limit.as_deref().map(|text| match text {
         "none" => Ok(0),
-        text => duration_ms("--time-limit", text),
+        text => with_unit_ms("--time-limit", text),
     });
     let mem_mib_per_rank = args.mem.as_deref().map(|text| size_mib("--mem", text)).transpose()?;
     let changes = Changes { limit_ms: limit_ms.transpose()?, mem_mib_per_rank };
@@ -86,13 +89,28 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 Err(failure) => note(failure),
             }
         }
-        let mut done = Vec::new();
+        let (mut left, mut news) = (Vec::new(), Vec::new());
         for old in &olds {
-            match submit(&client, old, changes, global.output).await {
-                Ok(new) => done.extend(new),
+            match order::parents(&client, old.id).await {
+                Ok(parents) => left.push((old, parents)),
                 Err(failure) => note(failure),
             }
         }
+        while let Some((old, parents)) = order::next(&mut left) {
+            let submitted = async {
+                let after = waits(old, &parents, &olds, &news)?;
+                submit(&client, old, &after, changes, global.output).await
+            };
+            let submitted = submitted.await;
+            match submitted {
+                Ok(new) => {
+                    tell_of_others(old, &parents, &olds);
+                    news.extend(new);
+                }
+                Err(failure) => note(failure),
+            }
+        }
+        let done: Vec<u64> = news.iter().map(|new| new.id).collect();
         if olds.is_empty() && code == ExitCode::SUCCESS {
             let what = match (args.failed, args.cancelled) {
                 (true, _) => "failed",
@@ -175,8 +193,46 @@ fn or_all<'a>(outcomes: &[&'a str]) -> Vec<&'a str> {
     }
 }
 
-/// Returns the new ids: an array has at most 64 ranges of indexes.
-async fn submit(client: &Client, old: &Old, changes: Changes, format: Format) -> Result<Vec<u64>, Failure> {
+/// The new jobs that the one for `old` waits for.
+fn waits(old: &Old, parents: &[Parent], olds: &[Old], news: &[New]) -> Result<Vec<v1::After>, Failure> {
+    let mut after = Vec::new();
+    for parent in parents.iter().filter(|parent| olds.iter().any(|old| parent.is(old))) {
+        let new = parent.among(news, &old.tasks);
+        if new.is_empty() {
+            let (id, parent) = (old.id, parent.after.job_id);
+            return Err(Failure::new(
+                CONFLICT,
+                format!("job {id} is not run again: job {parent}, which it waited for, was not"),
+            )
+            .advise(format!("ares resubmit {id} runs it at once")));
+        }
+        after.extend(new);
+    }
+    Ok(after)
+}
+
+/// Tells of the jobs that the old one waited for, and that are not run again.
+fn tell_of_others(old: &Old, parents: &[Parent], olds: &[Old]) {
+    let others = parents.iter().filter(|parent| !olds.iter().any(|old| parent.is(old)));
+    let others: Vec<v1::After> = others.map(|parent| parent.after.clone()).collect();
+    if !others.is_empty() {
+        let what = if others.len() == parents.len() { "waits for nothing" } else { "waits for no other job" };
+        eprintln!(
+            "It {what}, though job {} had --after {}: only jobs that one ares resubmit runs again keep their order.",
+            old.id,
+            order::typed(&others)
+        );
+    }
+}
+
+/// Returns the new jobs: an array has at most 64 ranges of indexes.
+async fn submit(
+    client: &Client,
+    old: &Old,
+    after: &[v1::After],
+    changes: Changes,
+    format: Format,
+) -> Result<Vec<New>, Failure> {
     let (job_id, Changes { limit_ms, mem_mib_per_rank }) = (old.id, changes);
     let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(RANGES).collect();
     if parts.is_empty() {
@@ -185,15 +241,25 @@ async fn submit(client: &Client, old: &Old, changes: Changes, format: Format) ->
     let mut new = Vec::new();
     for ranges in parts {
         let (request_id, user) = (proto::request_id(), user());
-        let request =
-            v1::ResubmitJobRequest { request_id, job_id, user, ranges: ranges.to_vec(), limit_ms, mem_mib_per_rank };
+        let request = v1::ResubmitJobRequest {
+            request_id,
+            job_id,
+            user,
+            ranges: ranges.to_vec(),
+            limit_ms,
+            mem_mib_per_rank,
+            after: after.to_vec(),
+        };
         let reply = client.resubmit_job(request).await.map_err(refused)?;
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", told(reply.job_id, job_id, ranges));
+        if !after.is_empty() {
+            eprintln!("It keeps its order, with --after {}.", order::typed(after));
+        }
         if !matches!(format, Format::Json | Format::Jsonl) {
             println!("{}", reply.job_id);
         }
-        new.push(reply.job_id);
+        new.push(New { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
     }
     Ok(new)
 }

@@ -60,6 +60,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 if let Some(line) = resubmit::line(&job, policy.lease_ms) {
                     more.push(("Again", line));
                     more.extend(resubmit::without(&job).map(|names| ("  without", names)));
+                    more.extend(resubmit::parents(&job).map(|after| ("  without", after)));
                     more.extend(resubmit::environment(&job).map(|told| ("  activate", told)));
                 }
             }

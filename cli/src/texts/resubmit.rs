@@ -200,6 +200,14 @@ pub fn without(job: &v1::Job) -> Option<String> {
         .then(|| format!("{}{more}, which the job had: ares resubmit {id} runs it again with them", names.join(", ")))
 }
 
+/// The jobs that the job waited for: the line lacks them.
+pub fn parents(job: &v1::Job) -> Option<String> {
+    let after = &job.spec.as_ref()?.after;
+    let typed: Vec<String> = after.iter().map(|after| format!("{}:{}", after.kind, after.job_id)).collect();
+    (!typed.is_empty())
+        .then(|| format!("--after {}, which the job had: the new one waits for nothing", typed.join(",")))
+}
+
 /// What to do before the line is typed, if the job had an activated environment: the line takes the one that is active there.
 pub fn environment(job: &v1::Job) -> Option<String> {
     let env = &job.spec.as_ref()?.body.as_ref()?.env;

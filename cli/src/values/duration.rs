@@ -12,7 +12,18 @@ pub fn duration_ms(option: &str, text: &str) -> Result<u64, Failure> {
     }
 }
 
-/// The same, where `0`, `0s` and the like mean none.
+/// The same without plain numbers, for the limit of a job that is there already: users of Slurm mean minutes, and a limit of
+/// so many seconds would end its work.
+pub fn with_unit_ms(option: &str, text: &str) -> Result<u64, Failure> {
+    let ms = duration_ms(option, text)?;
+    if text.trim().parse::<f64>().is_ok() {
+        return Err(Failure::usage(format!("{option} {text} has no unit: nothing was changed"))
+            .advise(format!("write {text}m for minutes, or {text}s for seconds")));
+    }
+    Ok(ms)
+}
+
+/// A duration, where `0`, `0s` and the like mean none.
 pub fn duration_or_none_ms(option: &str, text: &str) -> Result<u64, Failure> {
     /// Longer than any option allows.
     const MOST: SignedDuration = SignedDuration::from_hours(3_650 * 24);

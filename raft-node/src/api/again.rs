@@ -80,7 +80,7 @@ fn submission(
 ) -> Result<SubmitJob, Status> {
     // The times and parents were for the first run.
     (wanted.hold, wanted.begin_unix_ms, wanted.deadline_unix_ms) = (false, 0, 0);
-    wanted.after.clear();
+    wanted.after.clone_from(&request.after);
     if !wanted.priority_class.is_empty() {
         wanted.priority = 0;
     }
