@@ -163,10 +163,7 @@ fn arrays(cluster: &Cluster) {
     let one = cluster.ares(&["submit", "--array", "200", "--hold", "--", "true"]).ok();
     let one = one.says(&["--array 200 is one task, with index 200: --array 0-199 is 200 tasks."]);
     cluster.ares(&["cancel", one.out.trim_end()]).ok();
-    let wanted = format!("job {array} is an array: each of its tasks has an output. ares logs {array}_3 prints");
-    cluster.ares(&["logs", &array]).refused(3, &[&wanted]);
     cluster.ares(&["cancel", &array]).ok();
-    cluster.ares(&["logs", "-f", &array]).refused(3, &[&wanted]);
     let held = cluster.submit(&["--hold"], "true");
     cluster.ares(&["logs", &held]).refused(3, &["it has not started, and is PENDING", &format!("ares why {held}")]);
 }

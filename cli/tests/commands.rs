@@ -26,6 +26,7 @@ mod refusals;
 mod renewal;
 mod replicas;
 mod reports;
+mod research;
 mod reservations;
 mod rest;
 mod sacct;

@@ -36,10 +36,11 @@ fn bash_completes_commands_and_values_behind_an_equals_sign() {
         }
         try 'ares canc' canc ares canc
         try 'ares agent --containment=pid' pid ares agent --containment = pid
+        try 'ares run -- mapfil' mapfil ares run -- mapfil
     "#;
     let mut command = Command::new("bash");
     command.args(["--norc", "-c", script, env!("CARGO_BIN_EXE_ares")]);
-    assert_eq!(run(command).ok().out, "cancel\npidns\n");
+    assert_eq!(run(command).ok().out, "cancel\npidns\nmapfile\n");
 }
 
 #[test]

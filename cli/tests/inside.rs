@@ -134,6 +134,8 @@ fn a_job_gets_the_terminal_and_gives_it_back() {
     terminal.types("stty size; test -t 0 && test -t 2 && echo $TERM-$((50 + 5))\n");
     terminal.shows("40 100\r\n");
     terminal.shows("-55\r\n");
+    terminal.types("test -d r0 && echo here-$((60 + 6))\n");
+    terminal.shows("here-66\r\n");
     tcsetwinsize(&*terminal.keys, size(50, 120)).expect("a size");
     terminal.until("the new size", |terminal| {
         terminal.types("stty size\n");

@@ -1,4 +1,4 @@
-//! Prints what the processes of a job write: as it comes, or in whole lines that begin with the number of their process.
+//! Prints what the processes of a job write: as it comes, or in whole lines that begin with the number of their process or task.
 
 use std::io::{self, IsTerminal};
 
@@ -10,19 +10,43 @@ const LONGEST: usize = 64 << 10;
 /// Clears the line of a terminal, on which the progress bar of another process may stand.
 const CLEAR: &[u8] = output::TO_END.as_bytes();
 
+/// Begins the lines by which a machine tells which files take a job's output.
+const OF_FILES: &[u8] = b"ares: its ";
+
+/// What stands before each line: `3` for a process, `17_5` for a task, `17_5 3` for a process of a task.
+fn label(which: Which) -> Option<String> {
+    match (which.task, which.all_ranks) {
+        (Some(task), true) => Some(format!("{task} {}", which.rank)),
+        (Some(task), false) => Some(task.to_string()),
+        (None, all_ranks) => all_ranks.then(|| which.rank.to_string()),
+    }
+}
+
 /// Prints the output of one process.
 pub struct Printer {
     is_own: bool,
+    /// Nothing of the process itself has come so far.
+    is_at_begin: bool,
     lines: Option<Lines>,
 }
 
 impl Printer {
     pub fn new(which: Which) -> Self {
-        let lines = which.all_ranks.then(|| Lines::new(which.rank, io::stdout().is_terminal()));
-        Self { is_own: which.is_own, lines }
+        let lines = label(which).map(|label| Lines::new(&label, io::stdout().is_terminal()));
+        Self { is_own: which.is_own, is_at_begin: true, lines }
     }
 
-    pub fn print(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub fn print(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        // The stdout of `ares run` is the job's alone.
+        while self.is_own && self.is_at_begin && !bytes.is_empty() {
+            match bytes.iter().position(|byte| *byte == b'\n').filter(|_| bytes.starts_with(OF_FILES)) {
+                Some(end) => {
+                    eprintln!("{}", output::visible(&String::from_utf8_lossy(&bytes[..end])));
+                    bytes = &bytes[end + 1..];
+                }
+                None => self.is_at_begin = false,
+            }
+        }
         let lines = self.lines.as_mut().map(|lines| lines.add(bytes));
         let text = lines.as_deref().unwrap_or(bytes);
         if self.is_own {
@@ -54,8 +78,8 @@ struct Lines {
 }
 
 impl Lines {
-    fn new(rank: u32, is_terminal: bool) -> Self {
-        Self { label: format!("{rank}: ").into_bytes(), begun: Vec::new(), is_terminal, has_returned: false }
+    fn new(label: &str, is_terminal: bool) -> Self {
+        Self { label: format!("{label}: ").into_bytes(), begun: Vec::new(), is_terminal, has_returned: false }
     }
 
     /// The lines that end within these bytes.
@@ -99,7 +123,7 @@ mod tests {
     use super::*;
 
     fn printed(pieces: &[&str], is_terminal: bool) -> String {
-        let mut lines = Lines::new(3, is_terminal);
+        let mut lines = Lines::new("3", is_terminal);
         let mut text: Vec<u8> = pieces.iter().flat_map(|piece| lines.add(piece.as_bytes())).collect();
         text.extend(lines.rest());
         String::from_utf8(text).unwrap()

@@ -25,6 +25,14 @@ use crate::texts::waits;
 /// After this long without an answer a follower checks whether the attempt is still alive.
 const AGENT_DOUBT: Duration = Duration::from_secs(1);
 
+/// Why a job has no output: if it has ended, and if not.
+const NOT_STARTED: [&str; 2] = ["ended before it started", "has not started"];
+
+/// Whether [`stream_job`] failed for that.
+pub fn has_not_started(failure: &Failure) -> bool {
+    failure.code == NOT_FOUND && NOT_STARTED.iter().any(|what| failure.message.contains(what))
+}
+
 /// Writes the output to stdout; with `follow` that of the current and all later attempts, until the job has ended.
 pub async fn stream_job(follower: &Follower, job_id: u64, which: Which) -> Result<(), Failure> {
     let mut is_read = true;
@@ -80,6 +88,8 @@ pub async fn each_attempt(
                 // first.
                 let is_followed = which.follow && !ended;
                 let attempt = which_attempt(&job).filter(|_| which.attempt.is_none() && !which.is_own);
+                let task = which.task.map(|task| format!("{task}: ")).unwrap_or_default();
+                let attempt = attempt.map(|attempt| format!("{task}{attempt}"));
                 attempt.iter().filter(|_| is_followed).for_each(|attempt| eprintln!("{attempt}"));
                 let telling = async {
                     tell_of_pull(follower, &job, which).await;
@@ -95,9 +105,9 @@ pub async fn each_attempt(
                 attempt.iter().filter(|_| !is_followed).for_each(|attempt| eprintln!("{attempt}"));
             } else if !which.follow && last_token == 0 {
                 let (what, then) = match ended {
-                    true => ("ended before it started", format!("ares show {job_id} says why")),
+                    true => (NOT_STARTED[0], format!("ares show {job_id} says why")),
                     false => {
-                        ("has not started", format!("ares logs -f {job_id} waits for it, ares why {job_id} says why"))
+                        (NOT_STARTED[1], format!("ares logs -f {job_id} waits for it, ares why {job_id} says why"))
                     }
                 };
                 return Err(Failure::new(
@@ -255,7 +265,8 @@ pub async fn copy(
     }
 }
 
-async fn look(follower: &Follower, job_id: u64) -> Result<v1::Job, Failure> {
+/// The job as it is now.
+pub async fn look(follower: &Follower, job_id: u64) -> Result<v1::Job, Failure> {
     let looked = follower.call(job_id, async |client: Client| readable(&client, job_id).await).await;
     looked.map_err(|error| known(error, job_id))
 }

@@ -7,6 +7,7 @@ use tonic::Code;
 
 use crate::connect::follow::Follower;
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
+use crate::selectors::JobRef;
 
 /// Selects a part of a job's output.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,6 +24,8 @@ pub struct Which {
     pub say_where: bool,
     /// The output of all ranks, in lines with their numbers, if there are several.
     pub all_ranks: bool,
+    /// It is one of several tasks, whose name stands before each line.
+    pub task: Option<JobRef>,
 }
 
 /// How long an agent that does not answer is asked again, once only its answer is missing.

@@ -9,7 +9,7 @@ use proto::{Client, Identity, v1};
 use raft_node::server::{self, Mode, Options, Running};
 use tokio::task::JoinHandle;
 
-use super::run::{View, submit_and_stream};
+use super::run::{View, no_array, submit_and_stream};
 use crate::Global;
 use crate::connect::user;
 use crate::daemon::{agent_code, replica_failure};
@@ -18,6 +18,9 @@ use crate::job::JobArgs;
 use crate::output;
 use crate::settings::Start;
 use crate::signals::{Signals, tell_of_limits};
+use crate::texts::waits::plain;
+use crate::values::spelled_mib;
+use crate::words::counted;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -55,6 +58,12 @@ const JOBS_END: Duration = Duration::from_secs(40);
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let spec = if args.job.has_command() { Some(args.job.spec(0, Some(Start::Here))?) } else { None };
+    if let Some(failure) = spec.as_ref().and_then(no_array) {
+        return Err(failure.advise(
+            "ares dev without a command keeps a cluster on this machine, and tells how another shell reaches it: ares submit there \
+             takes the same options",
+        ));
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     // Listens before the directory exists, so that an interrupted start leaves none behind.
     let mut signals = runtime.block_on(async {
@@ -134,6 +143,42 @@ fn sharing(spec: &v1::JobSpec, free: u32) -> Option<v1::JobSpec> {
     let shape = spec.shape.clone().unwrap_or_default();
     let gpus_per_rank = free.checked_div(shape.ranks_per_node.max(1)).filter(|gpus| *gpus > 0)?;
     Some(v1::JobSpec { shape: Some(v1::Shape { gpus_per_rank, ..shape }), ..spec.clone() })
+}
+
+/// The refusal of a job that asks for more than the machine has, with the options that ask for what it has.
+fn too_much(shape: &v1::Shape, node: &v1::Node) -> Option<Failure> {
+    let (ranks, has_gpus) = (shape.ranks_per_node.max(1), node.gpus.len() as u32);
+    let (gpus, cores) = (shape.gpus_per_rank.saturating_mul(ranks), shape.cores_per_rank.max(1).saturating_mul(ranks));
+    let mem_mib = shape.mem_mib_per_rank.saturating_mul(ranks.into());
+    // What is asked for, what is there, and the option for that.
+    let mut lacks: Vec<[String; 3]> = Vec::new();
+    if shape.nodes > 1 {
+        lacks.push([counted(shape.nodes, "machine"), counted(1, "machine"), "--nodes 1".to_owned()]);
+    }
+    if gpus > has_gpus {
+        let option = if shape.nodes == 0 { "--gpus" } else { "--gpus-per-node" };
+        lacks.push([counted(gpus, "GPU"), counted(has_gpus, "GPU"), format!("{option} {}", has_gpus / ranks * ranks)]);
+    }
+    if cores > node.cores {
+        let option = match node.cores / ranks {
+            0 => format!("--ranks-per-node {} --cores 1", node.cores),
+            each => format!("--cores {each}"),
+        };
+        lacks.push([counted(cores, "core"), counted(node.cores, "core"), option]);
+    }
+    if mem_mib > node.mem_mib {
+        let option = format!("--mem {}", spelled_mib(node.mem_mib / u64::from(ranks)));
+        lacks.push([format!("{} of memory", spelled_mib(mem_mib)), spelled_mib(node.mem_mib), option]);
+    }
+    let all = |at: usize, between: &str| lacks.iter().map(|lack| lack[at].as_str()).collect::<Vec<_>>().join(between);
+    let simulated = match gpus > has_gpus && shape.nodes <= 1 {
+        true => ". Or have a machine simulated: ares dev --gpus sim:hgx-h100 --gpus 1 -- COMMAND",
+        false => "",
+    };
+    (!lacks.is_empty()).then(|| {
+        Failure::usage(format!("the job asks for {}, and ares dev has {} here", all(0, " and "), all(1, " and ")))
+            .advise(format!("write {} instead; the command line goes before a script's lines{simulated}", all(2, " ")))
+    })
 }
 
 struct Dev {
@@ -218,7 +263,9 @@ impl Dev {
         let Some(with) = sharing(&spec, free as u32) else { return spec };
         let why = self.preview(&with).await.unwrap_or_default();
         if why.parts.is_empty() && why.code != "SOON" {
-            eprintln!("The job gets no GPU: --gpus N gives it some.");
+            if self.can_run(&spec).await.is_ok() {
+                eprintln!("The job gets no GPU: --gpus N gives it some.");
+            }
             return spec;
         }
         let gpus = with.shape.as_ref().map_or(0, |shape| shape.gpus_per_rank * shape.ranks_per_node.max(1));
@@ -255,12 +302,11 @@ impl Dev {
             return Ok(());
         }
         let nodes = self.client.list_nodes(v1::ListNodesRequest::default()).await?.nodes;
-        let (what, then) = match nodes.iter().all(|node| node.gpus.is_empty()) && why.code != "CONSTRAINT" {
-            true => ("this machine has no GPU for the job".to_owned(), "leave --gpus out"),
-            false => (format!("this machine can't run the job: {}", why.reason), "ask for less"),
-        };
-        let advice = format!("{then}, or have a machine simulated: ares dev --gpus sim:hgx-h100 --gpus 1 -- COMMAND");
-        Err(Failure::usage(what).advise(advice))
+        let shape = spec.shape.clone().unwrap_or_default();
+        Err(nodes.first().and_then(|node| too_much(&shape, node)).unwrap_or_else(|| {
+            Failure::usage(format!("this machine can't run the job: {}", plain(&why.reason)))
+                .advise("leave out the option that asks for that")
+        }))
     }
 
     async fn stay(&self, dir: &Path, mut signals: Signals) -> Outcome {

@@ -5,6 +5,7 @@ mod agent;
 mod attach;
 mod audit;
 mod bench;
+mod cancel;
 mod checkpoint;
 mod cluster;
 mod completion;
@@ -85,7 +86,7 @@ pub enum Command {
     Fetch(fetch::Args),
     /// Cancel jobs
     #[command(after_help = steer::AFTER_HELP)]
-    Cancel(steer::Args),
+    Cancel(cancel::Args),
     /// Keep jobs from starting
     Hold(steer::Args),
     /// Let held jobs start
@@ -235,7 +236,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Exec(args) => exec::run(args, global),
         Command::Attach(args) => attach::run(args, global),
         Command::Fetch(args) => fetch::run(args, global),
-        Command::Cancel(args) => steer::run(args, steer::Verb::Cancel, global),
+        Command::Cancel(args) => cancel::run(args, global),
         Command::Hold(args) => steer::run(args, steer::Verb::Hold, global),
         Command::Release(args) => steer::run(args, steer::Verb::Release, global),
         Command::Requeue(args) => steer::run(args, steer::Verb::Requeue, global),

@@ -5,6 +5,7 @@ mod live;
 use std::process::ExitCode;
 
 use jiff::Timestamp;
+use proto::filter::PENDING;
 use proto::json::{Ran, gpu_ms};
 use proto::{Client, v1};
 
@@ -192,7 +193,10 @@ impl Shown {
             false => job.id.to_string(),
         };
         let one = |job| Row { name: name(job), ..row(job, self.ran(job), &self.silent, list.long) };
-        self.jobs.iter().map(one).collect()
+        let states = &list.chosen.filter.states;
+        let shows_waiting =
+            list.format != Format::Table || states.is_empty() || states.iter().any(|state| state == PENDING);
+        self.jobs.iter().filter(|job| shows_waiting || !is_of_waiting_tasks(job)).map(one).collect()
     }
 
     fn remarks(&self, list: &List) -> Vec<String> {
@@ -212,6 +216,11 @@ impl Shown {
         }
         remarks
     }
+}
+
+/// The row of an array that runs stands for its tasks that have not started: the others have their own.
+fn is_of_waiting_tasks(job: &v1::Job) -> bool {
+    job.state == "RUNNING" && job.ending.is_empty() && !array::unstarted(job).is_empty()
 }
 
 /// The latest start of a waiting job, if it is known.
@@ -249,7 +258,11 @@ fn row(job: &v1::Job, ran: Option<Ran>, silent: &Silent, long: bool) -> Row {
     let now = jiff::Timestamp::now().as_millisecond();
     let nodes = silence::marked(job, silent);
     let is_plain = job.ending.is_empty() || job.ending == job.state;
-    let state = if is_plain { job.state.clone() } else { format!("{} ({})", job.state, job.ending) };
+    let state = match is_plain {
+        _ if is_of_waiting_tasks(job) => PENDING.to_owned(),
+        true => job.state.clone(),
+        false => format!("{} ({})", job.state, job.ending),
+    };
     let run = ran.map_or("-".to_owned(), |ran| output::age(ran.run_ms));
     let mut cells = vec![array::label(job), spec.name, job.user.clone()];
     cells.extend(long.then_some(spec.tenant));

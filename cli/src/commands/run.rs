@@ -19,7 +19,7 @@ use crate::job::{JobArgs, directory};
 use crate::peek::{is_piped, is_waiting};
 use crate::signals::Signals;
 use crate::terminal::{self, Console};
-use crate::texts::accepted::{hopeless, many_gpus, retried, unlimited};
+use crate::texts::accepted::{hopeless, launched_twice, many_gpus, retried, unlimited};
 use crate::texts::attempts::could_not_start;
 use crate::texts::end::{failed_rank, tell};
 use crate::texts::memory;
@@ -56,7 +56,8 @@ pub struct View {
     all_ranks: bool,
 }
 
-pub fn run(args: Args, global: Global) -> Outcome {
+pub fn run(mut args: Args, global: Global) -> Outcome {
+    args.job.has_terminal = args.pty;
     let mut spec = args.job.cluster_spec(0)?;
     if args.pty {
         terminal::demand()?;
@@ -73,6 +74,33 @@ pub fn run(args: Args, global: Global) -> Outcome {
     })
 }
 
+/// The refusal of an array, by the option that made it.
+pub fn no_array(spec: &v1::JobSpec) -> Option<Failure> {
+    let attached = spec.body.as_ref().and_then(|body| body.attached.as_ref());
+    let option = match attached.filter(|attached| !attached.items.is_empty()) {
+        Some(attached) if attached.json_items => "--from-json",
+        Some(_) => "--each-line",
+        None => "--array",
+    };
+    spec.array
+        .is_some()
+        .then(|| Failure::usage(format!("{option} makes an array of jobs, and this command runs one job")))
+}
+
+/// `--stderr /dev/stderr` names the job's own, on its machine, and so changes nothing.
+fn one_output(spec: &mut v1::JobSpec) -> Option<&'static str> {
+    let attached = spec.body.as_mut()?.attached.as_mut()?;
+    let is_own = |path: &String| ["", "/dev/stdout", "/dev/stderr"].contains(&path.as_str());
+    if !is_own(&attached.stdout) || !is_own(&attached.stderr) {
+        return None;
+    }
+    attached.stdout.clear();
+    (std::mem::take(&mut attached.stderr) == "/dev/stderr").then_some(
+        "--stderr /dev/stderr changes nothing: a job's stdout and stderr are one output, which is printed to stdout. --stderr FILE \
+         keeps them apart.",
+    )
+}
+
 /// Streams the output until the job has ended. The first Ctrl-C or SIGTERM cancels the job and waits for its end; the
 /// second one exits at once.
 pub async fn submit_and_stream(
@@ -81,16 +109,17 @@ pub async fn submit_and_stream(
     global: &Global,
     (mut signals, view): (Signals, View),
 ) -> Outcome {
-    if spec.array.is_some() {
-        return Err(Failure::usage("--array: only the output of one job can be streamed")
-            .advise("ares submit it; then ares wait for it, and ares logs of a task"));
+    if let Some(failure) = no_array(&spec) {
+        return Err(failure.advise("ares submit takes the same options, and ares logs -f last then follows all tasks"));
     }
+    one_output(&mut spec).iter().for_each(|slip| eprintln!("{slip}"));
     spec.body.get_or_insert_default().input = is_piped();
     within_level(client, &mut spec).await?;
     let body = spec.body.clone().unwrap_or_default();
     let (has_input, told) = (body.input, directory::told(&body));
     hints::told(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
     unlimited(&spec).iter().for_each(|slip| eprintln!("{slip}"));
+    launched_twice(&spec).iter().for_each(|slip| eprintln!("{slip}"));
     let quiet = view.quiet;
     let (many, retried) = (many_gpus(&spec), retried(&spec).map(|retried| format!(" {retried}")).unwrap_or_default());
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();

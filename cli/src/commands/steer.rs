@@ -20,7 +20,7 @@ use crate::words::{counted, to_come};
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
-    jobs: Jobs,
+    pub(super) jobs: Jobs,
 }
 
 /// Shown below the help of `ares cancel`.
@@ -31,6 +31,7 @@ EXAMPLES:
   ares cancel 17 18
   ares cancel 17_50-99              # some tasks of array 17
   ares cancel 40-60                 # of the jobs 40 to 60 yours
+  ares cancel --signal USR1 17      # only a signal: the job goes on
   ares cancel --me                  # all your jobs
   ares cancel -t pending -n 'eval*' # yours of these names that wait";
 

@@ -16,7 +16,7 @@ use crate::job::submission::{refused, within_level};
 use crate::job::{JobArgs, directory, request_id, sweep};
 use crate::output::{self, Format};
 use crate::peek::is_waiting;
-use crate::texts::accepted::{hopeless, many_gpus, retried, unlimited};
+use crate::texts::accepted::{hopeless, launched_twice, many_gpus, retried, unlimited};
 use crate::texts::end;
 use crate::texts::why::lines;
 use crate::words::limited;
@@ -214,7 +214,7 @@ fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
         .advise("ares run passes on what is piped to it; or write the script to a file and name that"));
     }
     let slips = hints::told(spec)?.into_iter().chain(spec.array.as_ref().and_then(array::alone));
-    let slips = slips.chain(sweep::comments(&body));
+    let slips = slips.chain(sweep::comments(&body)).chain(launched_twice(spec));
     slips.chain(unlimited(spec).map(str::to_owned)).for_each(|slip| eprintln!("{slip}"));
     Ok(())
 }

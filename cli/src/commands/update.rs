@@ -16,7 +16,7 @@ use crate::many;
 use crate::output::{self, Format};
 use crate::refusal::with_options;
 use crate::selectors::{JobRef, Jobs, Target};
-use crate::values::duration_ms;
+use crate::values::with_unit_ms;
 use crate::words::{counted, limited, span, spelled};
 
 #[derive(Debug, clap::Args)]
@@ -65,8 +65,8 @@ impl Limit {
     fn parse(text: &str) -> Result<Self, Failure> {
         match text.strip_prefix('+') {
             _ if text == "none" => Ok(Limit::To(0)),
-            Some(more) => duration_ms("--time-limit", more).map(Limit::More),
-            None => duration_ms("--time-limit", text).map(Limit::To),
+            Some(more) => with_unit_ms("--time-limit", more).map(Limit::More),
+            None => with_unit_ms("--time-limit", text).map(Limit::To),
         }
     }
 
@@ -110,10 +110,6 @@ pub fn run(args: Args, global: Global) -> Outcome {
             }
             None => each(&client, found.targets, &to).await,
         };
-        let is_plain = |limit: &String| limit.trim_start_matches('+').bytes().all(|byte| byte.is_ascii_digit());
-        if !done.is_empty() && args.to.time_limit.as_ref().is_some_and(is_plain) {
-            eprintln!("A plain number is seconds; 90m is 90 minutes.");
-        }
         match global.output {
             Format::Json | Format::Jsonl => output::json(&json!({ "updated": done })),
             Format::Name => done.iter().for_each(|id| println!("{id}")),

@@ -5,17 +5,19 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use proto::{json, v1};
+use proto::{Client, json, v1};
 
 use crate::Global;
+use crate::array::{all_indexes, label};
+use crate::connect::calls::tasks_that_ended;
 use crate::connect::follow::{Follower, seen_until_ended};
 use crate::connect::{client, runtime};
 use crate::exit::{self, Failure, Outcome, TIMED_OUT, sentence};
 use crate::output;
 use crate::progress::{Progress, bar};
 use crate::selectors::{JobRef, Jobs, Target, spans};
-use crate::texts::attempts::failed_otherwise;
-use crate::texts::end::tell;
+use crate::texts::attempts::{could_not_start, failed_otherwise};
+use crate::texts::end::{failed_rank, tell};
 use crate::texts::{again, under_way, waits};
 use crate::values::duration_ms;
 use crate::words::span;
@@ -106,6 +108,25 @@ fn so_far(before: usize, all: usize, job: &v1::Job) -> String {
     if all > 1 { format!("{}; {now}", bar(before as u64, all as u64, "jobs")) } else { sentence(&now) }
 }
 
+/// The command that shows what a job wrote before it failed, or the tasks of an array that did.
+async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
+    const FAILED: [&str; 2] = ["FAILED", "TIMED_OUT"];
+    /// Ranges of indexes that a line to copy has at most.
+    const NAMED: usize = 8;
+    if let Some(progress) = job.array {
+        if progress.failed + progress.timed_out == 0 {
+            return None;
+        }
+        let tasks = tasks_that_ended(client, job.id, &FAILED).await.ok()?;
+        let tasks = all_indexes(&tasks[..tasks.len().min(NAMED)]);
+        return Some(format!("ares logs -n 20 {}_{tasks} shows how the output of failed tasks ends.", job.id));
+    }
+    let has_failed = FAILED.contains(&job.result.as_ref()?.outcome.as_str());
+    // Another rank than the first is named with the job's end.
+    (has_failed && could_not_start(job.attempts.last()?).is_none() && failed_rank(job).is_none())
+        .then(|| format!("ares logs -n 20 {} shows how its output ends.", label(job)))
+}
+
 async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Format) -> Outcome {
     let (mut code, mut is_read) = (0, true);
     let (mut ended, mut progress) = (Vec::new(), Progress::new());
@@ -130,6 +151,7 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
             _ => {
                 tell(&job);
                 failed_otherwise(&job).iter().for_each(|earlier| eprintln!("{earlier}"));
+                output_of(&follower.client, &job).await.iter().for_each(|told| eprintln!("{told}"));
                 let tasks = again::lines(&follower.client, &job).await;
                 tasks.iter().for_each(|(ended, tasks)| eprintln!("{}, {tasks}", ended.which()));
             }

@@ -41,7 +41,11 @@ pub fn told(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     };
     let set = std::env::vars_os().filter(|(_, value)| !value.is_empty());
     let own = set.filter_map(|(name, _)| name.into_string().ok()).filter(is_own).collect();
-    let mut told = slips::told(body, &slips::Place { here: &here, path: &path, own: &own, options: &options })?;
+    let place = slips::Place { here: &here, path: &path, own: &own, options: &options };
+    // Its user has time to mend a file of a job that starts later.
+    let starts_now = !spec.hold && spec.begin_unix_ms == 0 && spec.after.is_empty();
+    slips::check_program(body, &place, starts_now)?;
+    let mut told = slips::told(body, &place)?;
     told.extend(literal::in_options(&options));
     Ok(told)
 }

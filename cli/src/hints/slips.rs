@@ -35,6 +35,22 @@ pub struct Place<'a> {
     pub options: &'a [String],
 }
 
+/// Refuses a first word that no machine can execute.
+pub fn check_program(body: &v1::Body, place: &Place, starts_now: bool) -> Result<(), Failure> {
+    let Some(program) = body.argv.first().filter(|_| travelling(body).is_none()) else { return Ok(()) };
+    let is_line =
+        program.split_once(' ').is_some_and(|(first, _)| !first.contains('/') && found(first, place.path).is_some());
+    let why = match is_line && !place.here.join(program).exists() {
+        true => of_program(body, program, place),
+        // With an inode the job starts in this very directory.
+        false if starts_now && body.cwd_inode != 0 && program.contains('/') && Path::new(program).is_relative() => {
+            starts::unexecutable(program, place.here).filter(|_| !starts::is_executable(&place.here.join(program)))
+        }
+        false => None,
+    };
+    why.map_or(Ok(()), |why| Err(Failure::usage("the command can't start, so nothing was submitted").advise(why)))
+}
+
 /// Warnings about the command; an error if it can't work on any machine.
 pub fn told(body: &v1::Body, place: &Place) -> Result<Vec<String>, Failure> {
     let Some(program) = body.argv.first() else { return Ok(Vec::new()) };
@@ -230,7 +246,7 @@ fn of_program(body: &v1::Body, program: &str, place: &Place) -> Option<String> {
     }
     (found(program, place.path).is_none() && here.join(program).is_file()).then(|| {
         let line = starts::command_of(program, here).unwrap_or_else(|| format!("./{program}"));
-        format!("{program} is looked for in PATH alone: write {line} for the one in this directory.")
+        format!("{program} is looked for in PATH alone: write {line} for the one in this directory. The job is submitted as it is, since the machines may have one in their PATH.")
     })
 }
 

@@ -40,7 +40,7 @@ pub fn unexecutable(program: &str, here: &Path) -> Option<String> {
         .then(|| format!("There is no right to execute {program}: chmod +x {word} gives it{by_interpreter}."))
 }
 
-fn is_executable(path: &Path) -> bool {
+pub fn is_executable(path: &Path) -> bool {
     path.metadata().is_ok_and(|meta| meta.permissions().mode() & 0o111 != 0)
 }
 

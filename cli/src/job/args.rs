@@ -164,7 +164,7 @@ pub struct JobArgs {
     /// slurm: its processes find the variables of Slurm, too, such as SLURM_JOB_ID and SLURM_PROCID
     #[arg(long, value_name = "slurm", value_parser = ["slurm"], hide_possible_values = true)]
     compat: Option<String>,
-    /// Working directory, from where you stand [default: the one you are in if the command names something there, and for dev;
+    /// Working directory, from where you stand [default: the one you are in if the command names something there, for --pty and for dev;
     /// else a fresh one on the machine]
     #[arg(long, short = 'D', default_value = "", hide_default_value = true, value_name = "DIR")]
     chdir: String,
@@ -178,6 +178,9 @@ pub struct JobArgs {
     /// The command and its arguments
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
+    /// Its user types to it.
+    #[arg(skip)]
+    pub has_terminal: bool,
 }
 
 impl JobArgs {
@@ -410,9 +413,9 @@ impl JobArgs {
 
     fn body(&self, start: Option<Start>, known_as: String) -> Result<v1::Body, Failure> {
         let has_image = self.has_image();
-        // A script starts where its user stands, unless a setting says otherwise. So does what runs in an image, which has none of
+        // A script or a shell starts where its user stands, unless a setting says otherwise. So does what runs in an image, which has none of
         // the user's files, and no use for an environment that was activated here.
-        let is_here = start.is_none() && (has_image || self.files.has_script());
+        let is_here = start.is_none() && (has_image || self.has_terminal || self.files.has_script());
         let start = if is_here { settings::start()?.or(Some(Start::Here)) } else { start };
         let export = self.export.as_deref().or(has_image.then_some("none"));
         let (cwd, cwd_inode) = directory::of(&self.chdir, &self.command, start)?;

@@ -129,7 +129,7 @@ impl<'a, T> Rows<'a, T> {
                     let all = nodes::all(self.client).await.unwrap_or_default();
                     self.machines = Some(all.into_iter().map(|node| (node.name.clone(), node)).collect());
                 }
-                seen.had = self.machines.as_ref().and_then(|machines| seen.share_of(machines));
+                self.machines.iter().for_each(|machines| seen.find_shares(machines));
             }
             self.rows.push(of(seen));
         }

@@ -43,6 +43,8 @@ pub struct Seen {
     pub unit: Unit,
     /// Cores and MiB of the machines on which an ended job had a share by its GPUs, which its record does not tell.
     pub had: Option<(u32, u64)>,
+    /// The same for each attempt that is over.
+    pub attempts_had: Vec<Option<(u32, u64)>>,
 }
 
 /// In which unit sizes are shown.
@@ -151,7 +153,7 @@ impl Seen {
         };
         let unix_ms =
             |clock_ms: u64| Some(self.ran?.started_unix_ms - i64::try_from(newest_ms.checked_sub(clock_ms)?).ok()?);
-        let row = |attempt: &v1::Attempt| {
+        let row = |(at, attempt): (usize, &v1::Attempt)| {
             let run_ms = json::run_ms(attempt);
             let started = unix_ms(attempt.started_clock_ms).filter(|_| attempt.started_clock_ms > 0);
             let job = v1::Job {
@@ -168,10 +170,10 @@ impl Seen {
                 _ => State::Requeued,
             };
             let ran = started.map(|started_unix_ms| Ran { started_unix_ms, run_ms });
-            Self { job, ran, was: Some(was), ..self.clone() }
+            Self { job, ran, was: Some(was), had: self.attempts_had.get(at).copied().flatten(), ..self.clone() }
         };
         let own = usize::from(self.job.result.is_some());
-        attempts.iter().take(attempts.len().saturating_sub(own)).map(row).collect()
+        attempts.iter().take(attempts.len().saturating_sub(own)).enumerate().map(row).collect()
     }
 
     /// Leaves of its run what lies between these times, in Unix ms.
@@ -260,16 +262,21 @@ impl Seen {
         if has > 0 { has } else { had.unwrap_or(asked) }
     }
 
-    /// Whether it has ended, and had a share of cores or memory by its GPUs.
+    /// Whether an attempt is over that had a share of cores or memory by its GPUs.
     pub fn had_a_share(&self) -> bool {
         let is_open = self.shape.cores_per_rank == 0 || self.shape.mem_mib_per_rank == 0;
-        self.job.result.is_some() && !self.job.attempts.is_empty() && self.gpus > 0 && is_open
+        !self.job.attempts.is_empty() && self.gpus > 0 && is_open
     }
 
-    /// That share, by the machines as they are now.
-    pub fn share_of(&self, machines: &HashMap<String, v1::Node>) -> Option<(u32, u64)> {
-        let gpus = self.gpus / self.node_count();
-        self.nodes().into_iter().try_fold((0, 0), |(cores, mem_mib), name| {
+    /// Works these shares out, by the machines as they are now.
+    pub fn find_shares(&mut self, machines: &HashMap<String, v1::Node>) {
+        self.attempts_had = self.job.attempts.iter().map(|attempt| self.share_of(&attempt.nodes, machines)).collect();
+        self.had = self.attempts_had.last().copied().flatten().filter(|_| self.job.result.is_some());
+    }
+
+    fn share_of(&self, nodes: &[String], machines: &HashMap<String, v1::Node>) -> Option<(u32, u64)> {
+        let gpus = self.gpus.checked_div(nodes.len() as u32)?;
+        nodes.iter().try_fold((0, 0), |(cores, mem_mib), name| {
             let node = machines.get(name)?;
             let all = u32::try_from(node.gpus.len()).ok().filter(|all| *all > 0)?;
             Some((cores + (node.cores * gpus / all).max(1), mem_mib + node.mem_mib * u64::from(gpus) / u64::from(all)))
@@ -401,7 +408,7 @@ impl Seen {
 }
 
 /// The tasks of an array that were cancelled, each by itself or with the array, before they started.
-fn never_started(job: &v1::Job) -> Vec<v1::IndexRange> {
+pub fn never_started(job: &v1::Job) -> Vec<v1::IndexRange> {
     let ranges = job.spec.as_ref().and_then(|spec| spec.array.as_ref()).map(|array| array.ranges.as_slice());
     let mut never = job.cancelled_indexes.clone();
     // Of these it is the last ones.
@@ -473,7 +480,7 @@ mod tests {
             row(&v1::Job { result: Some(v1::Result::default()), attempts, parts: Vec::new(), ..runs }, None);
         ended.shape.cores_per_rank = 0;
         let node = v1::Node { cores: 64, mem_mib: 8_192, gpus: vec![v1::Gpu::default(); 8], ..Default::default() };
-        ended.had = ended.share_of(&["n01", "n02"].map(|name| (name.to_owned(), node.clone())).into());
+        ended.find_shares(&["n01", "n02"].map(|name| (name.to_owned(), node.clone())).into());
         assert_eq!((ended.had_a_share(), ended.tres().as_str()), (true, "cpu=64,mem=8G,node=2,billing=64,gres/gpu=8"));
     }
 

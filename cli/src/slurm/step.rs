@@ -15,6 +15,8 @@ pub enum Whom {
     Step(u32),
     /// The batch script's shell alone.
     Batch,
+    /// Those that catch it, but for workers that only read data: a shell or a `tee` around the program would die of it.
+    Catching,
     All,
 }
 
@@ -22,7 +24,8 @@ pub enum Whom {
 pub const STANDS_IN: &str = "ARES_FOR_TASK";
 
 /// Sends the signal `$1` to the processes of this attempt that `$2` means. It and its own helpers ignore the signal. srun
-/// is left out, since it would pass the signal on to tasks that have it.
+/// is left out, since it would pass the signal on to tasks that have it. `$3` is the signal's number; a line is printed for each
+/// process that got it.
 const SEND: &str = r#"
 trap '' "$1" 2>/dev/null
 line='
@@ -31,6 +34,16 @@ leads() {
     id=$1
     set -- ${2##*) }
     [ "$id" = "$4" ]
+}
+caught() { sed -n 's/^SigCgt:.*\(........\)$/0x\1/p' "/proc/$1/status" | grep . || echo 0; }
+reads_data() {
+    name=$(cat "/proc/$1/comm")
+    parent=$(sed -n 's/^PPid:[^0-9]*//p' "/proc/$1/status")
+    faults=1216
+    [ "$name" = pt_data_worker ] || {
+        [ $(($(caught "$1") & faults)) = $faults ] && [ "$name" = "$(cat "/proc/$parent/comm")" ] &&
+            [ $(($(caught "$parent") & faults)) = 0 ]
+    }
 }
 for dir in /proc/[0-9]*; do
     own=$(tr '\0' '\n' <"$dir/environ")
@@ -42,12 +55,14 @@ for dir in /proc/[0-9]*; do
     id=${dir#/proc/}
     case "$id:$(cat "$dir/comm")" in "$$":* | *:srun) continue ;; esac
     case "$2:$line$own$line" in
+        "catching:"*"${line}ARES_NODE=$ARES_NODE$line"*)
+            [ $(($(caught "$id") >> ($3 - 1) & 1)) = 1 ] && ! reads_data "$id" && kill -s "$1" "$id" ;;
         [0-9]*"${line}SLURM_STEP_ID=$2$line"*) kill -s "$1" "$id" ;;
-        [0-9]*) ;;
+        [0-9]* | catching:*) continue ;;
         all:* | "steps:"*"${line}SLURM_STEP_ID="*) kill -s "$1" "$id" ;;
-        "batch:"*"${line}SLURM_STEP_ID="* | steps:*) ;;
+        "batch:"*"${line}SLURM_STEP_ID="* | steps:*) continue ;;
         *) leads "$id" "$(cat "$dir/stat")" && kill -s "$1" "$id" ;;
-    esac
+    esac && echo
 done 2>/dev/null
 exit 0
 "#;
@@ -59,21 +74,36 @@ pub fn beside(job_id: u64, rank: u32) -> io::Result<Command> {
     Ok(command)
 }
 
-/// Sends a signal to processes of a job, on the machine of this rank.
-pub fn send(job_id: u64, rank: u32, signal: &str, whom: Whom) -> Result<(), Fault> {
-    let name = signal_number(signal).and_then(signal_name);
-    let name = name.ok_or_else(|| Fault::new(format!("Unknown job signal: {signal}")))?;
+/// The command that sends a signal to processes of a job, on the machine of this rank, and prints a line for each.
+pub fn sender(job_id: u64, rank: u32, signal: u32, whom: Whom) -> io::Result<Command> {
     let whom = match whom {
         Whom::Steps => "steps".to_owned(),
         Whom::Step(number) => number.to_string(),
         Whom::Batch => "batch".to_owned(),
+        Whom::Catching => "catching".to_owned(),
         Whom::All => "all".to_owned(),
     };
-    let sent = beside(job_id, rank)?.args(["--", "sh", "-c", SEND, "sh", name, &whom]).stdin(Stdio::null()).output()?;
-    let why = String::from_utf8_lossy(&sent.stderr);
-    let failed =
-        || Fault::new(format!("Kill job error on job id {job_id}: {}", why.trim().trim_start_matches("ares: ")));
-    sent.status.success().then_some(()).ok_or_else(failed)
+    let name = signal_name(signal).unwrap_or_default();
+    let mut command = beside(job_id, rank)?;
+    command.args(["--", "sh", "-c", SEND, "sh", name, &whom, &signal.to_string()]).stdin(Stdio::null());
+    Ok(command)
+}
+
+/// Runs a [`sender`]. Returns how many processes got the signal, or why it failed.
+pub fn reached(sender: &mut Command) -> Result<usize, String> {
+    let sent = sender.output().map_err(|error| error.to_string())?;
+    match sent.status.success() {
+        true => Ok(String::from_utf8_lossy(&sent.stdout).lines().count()),
+        false => Err(String::from_utf8_lossy(&sent.stderr).trim().trim_start_matches("ares: ").to_owned()),
+    }
+}
+
+/// Both, for the programs of Slurm's names.
+pub fn send(job_id: u64, rank: u32, signal: &str, whom: Whom) -> Result<usize, Fault> {
+    let number = signal_number(signal).filter(|number| signal_name(*number).is_some());
+    let number = number.ok_or_else(|| Fault::new(format!("Unknown job signal: {signal}")))?;
+    reached(&mut sender(job_id, rank, number, whom)?)
+        .map_err(|why| Fault::new(format!("Kill job error on job id {job_id}: {why}")))
 }
 
 #[cfg(test)]

@@ -47,6 +47,28 @@ fn launches<'a>(mut words: impl Iterator<Item = &'a str>) -> bool {
     words.any(|word| LAUNCHERS.iter().any(|name| word.rsplit(['/', '.']).any(|part| part == *name)))
 }
 
+/// The hint for a job of several processes on a machine, of which each would start several more.
+pub fn launched_twice(spec: &v1::JobSpec) -> Option<String> {
+    const LAUNCHERS: [&str; 6] =
+        ["torchrun", "torch.distributed.run", "torch.distributed.launch", "mpirun", "mpiexec", "horovodrun"];
+    let (ranks, body) = (spec.shape.as_ref()?.ranks_per_node, spec.body.as_ref()?);
+    let attached = body.attached.clone().unwrap_or_default();
+    let lines = attached.script.lines().filter(|line| !line.trim_start().starts_with('#'));
+    let words = body.argv.iter().map(String::as_str).chain(lines).flat_map(str::split_whitespace);
+    let words: Vec<&str> = words.map(|word| word.rsplit('/').next().unwrap_or(word)).collect();
+    let is_launcher = |at: &usize| match words[*at] {
+        "accelerate" => words.get(at + 1) == Some(&"launch"),
+        "deepspeed" => *at == 0,
+        word => LAUNCHERS.contains(&word),
+    };
+    let launcher = words[(0..words.len()).find(is_launcher)?];
+    (ranks > 1 && !attached.once).then(|| {
+        format!(
+            "{launcher} starts processes itself, and --ranks-per-node starts it {ranks} times on each machine: leave one of the two out."
+        )
+    })
+}
+
 /// The hint for a process with several GPUs whose command is not known to start a process for each of them.
 pub fn many_gpus(spec: &v1::JobSpec) -> Option<String> {
     let (shape, body) = (spec.shape.as_ref()?, spec.body.as_ref()?);

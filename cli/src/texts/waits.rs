@@ -26,7 +26,8 @@ pub fn line(job: &v1::Job) -> Option<String> {
     let waits = !job.reason.is_empty() && !job.reason.starts_with("fits");
     waits.then(|| {
         let reason = reason(job, jiff::Timestamp::now().as_millisecond());
-        format!("Job {} waits: {}.", job.id, reason.trim_end_matches('.'))
+        let verb = if reason.starts_with("waits ") { "" } else { "waits: " };
+        format!("Job {} {verb}{}.", job.id, reason.trim_end_matches('.'))
     })
 }
 

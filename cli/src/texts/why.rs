@@ -19,12 +19,21 @@ pub fn lines(why: &v1::Why) -> Vec<String> {
         lines.extend(why.parts.iter().map(|part| row("Placement", &placement(part))));
         return lines;
     }
-    let mut lines = vec![format!("{job} waits: {}.", why.code), row("Reason", &reason(why)), row("Do", &why.advice)];
+    let mut lines = vec![format!("{job} waits: {}.", why.code), row("Reason", &reason(why)), row("Do", &advice(why))];
     lines.extend(why.holders.iter().map(|holder| row("Held by", &held_by(holder, &why.code, why.now_unix_ms))));
     lines.push(row("Start", &start(why)));
     lines.extend(why.assumes.iter().map(|assumed| row("  assumes", assumed)));
     lines.extend(why.changes.iter().map(|change| row("Sooner", &sooner(change, why.now_unix_ms))));
     lines
+}
+
+/// The cluster's advice, with the id of the job that it means.
+fn advice(why: &v1::Why) -> String {
+    let parent = why.reason.strip_prefix("waits for job ").and_then(|rest| rest.split(' ').next());
+    match parent.filter(|_| why.advice.ends_with("ares why")) {
+        Some(parent) => format!("{} {parent}", why.advice),
+        None => why.advice.clone(),
+    }
 }
 
 fn reason(why: &v1::Why) -> String {

@@ -23,6 +23,8 @@ _ares() {
         _comp_command_offset $((at + 1))
       elif declare -F _command_offset >/dev/null; then
         _command_offset $((at + 1))
+      elif ((at + 1 == COMP_CWORD)) && [[ $2 != */* ]]; then
+        mapfile -t COMPREPLY < <(compgen -c -- "$2")
       else
         compopt -o default
       fi

@@ -121,13 +121,23 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
 async fn send_all(client: &Client, jobs: &[Seen], signal: &str, whom: Whom) -> Result<(), Fault> {
     /// How often to look whether the job has ended, which the cluster learns a moment later.
     const LOOKS: u32 = 20;
-    'jobs: for Seen { job, .. } in jobs {
-        let sent = job.parts.iter().try_for_each(|part| match (whom, part.first_rank) {
-            // The other machines have no batch script, but a process that holds them: the job would end with it.
-            (Whom::Batch, 1..) => Ok(()),
-            (Whom::All, rank @ 1..) => send(job.id, rank, signal, Whom::Steps),
-            (whom, rank) => send(job.id, rank, signal, whom),
-        });
+    'jobs: for seen in jobs {
+        let job = &seen.job;
+        let sent = match whom {
+            // The processes of a job that was not submitted as Slurm's are its tasks.
+            Whom::Steps if !seen.attached.slurm => send_to(seen, signal, Whom::Catching)
+                .and_then(|reached| if reached == 0 { send_to(seen, signal, Whom::All) } else { Ok(reached) }),
+            whom => send_to(seen, signal, whom),
+        };
+        if sent == Ok(0) && !matches!(whom, Whom::Step(_)) {
+            let why = match (job.parts.is_empty(), whom) {
+                (false, Whom::Steps) => {
+                    "srun runs nothing in it; --batch sends it to the script, --full to all processes"
+                }
+                _ => "it does not run",
+            };
+            eprintln!("scancel: no process of job {} got the signal: {why}", seen.id());
+        }
         // The signal may end the job before its sender has answered.
         for _ in (0..LOOKS).take_while(|_| sent.is_err()) {
             if found::job(client, job.id).await?.is_none_or(|now| now.token != job.token || !now.ending.is_empty()) {
@@ -138,6 +148,18 @@ async fn send_all(client: &Client, jobs: &[Seen], signal: &str, whom: Whom) -> R
         sent?;
     }
     Ok(())
+}
+
+/// Returns how many processes of the job got the signal.
+fn send_to(seen: &Seen, signal: &str, whom: Whom) -> Result<usize, Fault> {
+    let id = seen.job.id;
+    let on_machine = |part: &v1::PlacedPart| match (whom, part.first_rank) {
+        // The other machines have no batch script, but a process that holds them: the job would end with it.
+        (Whom::Batch, 1..) => Ok(0),
+        (Whom::All, rank @ 1..) if seen.attached.once => send(id, rank, signal, Whom::Steps),
+        (whom, rank) => send(id, rank, signal, whom),
+    };
+    seen.job.parts.iter().map(on_machine).sum()
 }
 
 fn target(seen: Seen) -> Target {

@@ -62,20 +62,28 @@ fn told(seen: &Seen) -> String {
     let mem_mib = seen.mem_mib();
     let id = if seen.job.array_job_id == 0 { String::new() } else { format!("Array Job ID: {}\n", seen.id()) };
     let code = seen.exit_code();
+    let state = seen.recorded();
+    let head =
+        format!("Job ID: {}\n{id}Cluster: {CLUSTER}\nUser: {}\nState: {}", seen.job.id, seen.job.user, state.name());
+    if !state.has_ended() {
+        return format!("{head}\nWARNING: Efficiency statistics can only be obtained after the job has ended.\n");
+    }
+    if seen.job.attempts.is_empty() {
+        return format!("{head}\nEfficiency not available for jobs that did not run.\n");
+    }
+    let (used, of_all) = match last.peak_mem_mib {
+        0 => ("not measured".to_owned(), format!("not measured, of {}", size(mem_mib))),
+        peak => (size(peak), share(peak as f64, mem_mib as f64, &size(mem_mib))),
+    };
     format!(
-        "Job ID: {}\n{id}Cluster: {CLUSTER}\nUser: {}\nState: {} (exit code {})\nNodes: {nodes}\nCores per node: {}\n\
+        "{head} (exit code {})\nNodes: {nodes}\nCores per node: {}\n\
          CPU Utilized: {}\nCPU Efficiency: {} core-walltime\nJob Wall-clock time: {}\n\
-         Memory Utilized: {}\nMemory Efficiency: {}\n",
-        seen.job.id,
-        seen.job.user,
-        seen.recorded().name(),
+         Memory Utilized: {used}\nMemory Efficiency: {of_all}\n",
         code.split(':').next().unwrap_or_default(),
         cpus / nodes.max(1),
         full_span(cpu_s),
         share(cpu_s as f64, core_s as f64, &full_span(core_s)),
         full_span(run_s),
-        size(last.peak_mem_mib),
-        share(last.peak_mem_mib as f64, mem_mib as f64, &size(mem_mib)),
     )
 }
 
