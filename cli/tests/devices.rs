@@ -36,7 +36,7 @@ fn devices_of(cluster: &Cluster, name: &str) -> Value {
 #[test]
 fn a_job_has_devices_of_its_own() {
     let cluster = site();
-    assert_eq!(devices_of(&cluster, "boards"), json!({ "fpga": { "count": 2, "free": 2 } }));
+    assert_eq!(devices_of(&cluster, "boards"), json!({ "fpga": { "count": 2, "free": 2, "linked": [] } }));
     cluster.ares(&["run", "--device", "capture", "--", "sh", "-c", "echo \"has $CARD\""]).ok().shows(&["has card0"]);
 
     let notes = cluster.path("notes");
@@ -44,7 +44,7 @@ fn a_job_has_devices_of_its_own() {
     let noted = |text: &str| fs::read_to_string(&notes).unwrap_or_default().lines().any(|line| line == text);
     let first = cluster.submit(&["--device", "fpga", "--device", "fpga:1"], &format!("{note}; sleep 300"));
     cluster.until("the first job runs", |_| noted(&format!("{first} has 0,1")));
-    assert_eq!(devices_of(&cluster, "boards"), json!({ "fpga": { "count": 2, "free": 0 } }));
+    assert_eq!(devices_of(&cluster, "boards"), json!({ "fpga": { "count": 2, "free": 0, "linked": [] } }));
     cluster.ares(&["nodes"]).ok().shows(&["fpga: 0/2 free", "capture: 1/1 free"]);
     cluster.ares(&["show", &first]).ok().shows(&["fpga:2", "fpga 0,1"]);
 
@@ -65,6 +65,36 @@ fn a_job_has_devices_of_its_own() {
     let told = ["\"fpgo\" is neither a device of a machine nor a license; known: capture, fpga", "ares license list"];
     cluster.ares(&unknown).refused(3, &told);
     cluster.ares(&["submit", "--device", "fpga:0", "--", "true"]).misused(&["is no TYPE:N"]);
+}
+
+#[test]
+fn a_job_gets_devices_that_the_agents_file_calls_linked() {
+    let mut cluster = Cluster::start();
+    let (file, dir) = (cluster.path("my-agent.toml"), cluster.path("boards"));
+    let own = format!("dir = {dir:?}\nserver = {:?}\njoin-token = {:?}", cluster.servers[0], cluster.token);
+    let write = |linked: &str| {
+        let device = format!("[[device]]\ntype = \"fpga\"\ncount = 5\nvariable = \"FPGAS\"\nlinked = {linked}");
+        fs::write(&file, format!("{own}\nallow-root-jobs = true\n\n{device}\n")).expect("a file");
+    };
+    let agent = ["agent", "--name", "boards", "--config", file.to_str().expect("a text")];
+    for (wrong, told) in [
+        ("[[0, 1], [1, 2]]", "linked has fpga 1 in two groups"),
+        ("\"4-5\"", "linked names fpga 5, but their numbers go from 0 to 4"),
+        ("[0, 1]", "in a file [[0, 1], [2, 3]]"),
+    ] {
+        write(wrong);
+        cluster.ares(&agent).code(2).says(&[told]);
+    }
+    write("[[0, 2], [1, 3]]");
+    cluster.machine("boards", ares(&agent));
+    cluster.until("the machine is ready", |cluster| cluster.json(&["nodes"])[0]["state"] == "READY");
+    assert_eq!(devices_of(&cluster, "boards")["fpga"]["linked"], json!([[0, 2], [1, 3]]));
+
+    for (asked, given) in [("fpga:1", "4"), ("fpga:2", "0,2"), ("fpga:1", "1")] {
+        let note = cluster.path(given);
+        cluster.submit(&["--device", asked], &format!("touch '{}'\"$FPGAS\"; sleep 300", cluster.path("").display()));
+        cluster.until(&format!("the job has {given}"), |_| note.exists());
+    }
 }
 
 /// Two devices that each machine has stand in for those of a site.

@@ -328,6 +328,7 @@ async fn run_tasks(replica: &Replica, array: JobId, tasks: u32) {
         has_join_token: false,
         enforced: Default::default(),
         devices: Default::default(),
+        linked: Default::default(),
     };
     let Reply::Registered { node, epoch } = propose(replica, Command::RegisterNode(Box::new(register))).await else {
         panic!("a registration");

@@ -20,10 +20,11 @@ pub(crate) struct Seat {
     pub node: NodeId,
 }
 
-/// How well a machine fits: the fewest free devices beside the GPUs, the fewest free GPUs, the highest bandwidth in GB/s
-/// among those, the fewest free cores.
+/// How well a machine fits: linked devices beside the GPUs, the fewest free such devices, the fewest free GPUs, the highest
+/// bandwidth in GB/s among those, the fewest free cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Offer {
+    pub splits_devices: bool,
     pub devices_free: u32,
     pub gpus_free: u32,
     pub gbps: Reverse<u32>,

@@ -20,6 +20,8 @@ pub(crate) struct Face {
     pub kinds: Vec<Kind>,
     /// Other devices that are free, by type.
     pub devices_free: Counts,
+    /// The most of these that are linked with each other, for the types whose links are declared.
+    pub linked_free: Counts,
     pub alone: Option<Alone>,
 }
 
@@ -86,6 +88,7 @@ impl Face {
             mem_free_mib: alloc.mem_free_mib,
             kinds,
             devices_free: alloc.devices_free.counts(),
+            linked_free: node.linked.most_of(&alloc.devices_free),
             alone,
         }
     }
@@ -111,6 +114,12 @@ impl Face {
         let free = |of: &str| self.devices_free.get(of).copied().unwrap_or(0);
         let (of, _) = shape.devices()?.iter().find(|(of, needs)| free(of) < **needs)?;
         Some((of.as_str(), free(of)))
+    }
+
+    /// Whether the shape would get devices of a type that are not all linked, on a machine that has such links.
+    pub fn splits_devices(&self, shape: &Shape) -> bool {
+        let mut asked = shape.devices().into_iter().flatten();
+        asked.any(|(of, needs)| self.linked_free.get(of).is_some_and(|most| most < needs))
     }
 
     pub fn kind(&self, gpu_type: GpuTypeId) -> Option<&Kind> {

@@ -349,7 +349,7 @@ impl<'a> Machines<'a> {
             _ => Vec::new(),
         };
         let cores_by_numa = cores_beside(node, alloc, cores, &gpu_order)?;
-        let devices = fit::take_devices(&alloc.devices_free, shape)?;
+        let devices = fit::take_devices(node, &alloc.devices_free, shape)?;
         let part = PlacePart { node: id, epoch: node.epoch, gpu_order, cores_by_numa, mem_mib, devices };
         fit::fit(node, alloc, shape, &part).is_ok().then_some(part)
     }

@@ -385,11 +385,12 @@ fn offers(state: &State, choices: &mut Choices, face: &Face, shape: &Shape) -> O
         return Vec::new();
     }
     let cores_free = face.cores_free;
+    let splits_devices = face.splits_devices(shape);
     let devices_free: u32 = face.devices_free.values().sum();
     let Some(want) = want_of(shape) else {
         // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
         let gpus_free = face.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
-        return vec![(None, Offer { devices_free, gpus_free, gbps: Reverse(0), cores_free })];
+        return vec![(None, Offer { splits_devices, devices_free, gpus_free, gbps: Reverse(0), cores_free })];
     };
     let offer = |kind: &face::Kind| {
         let gpus_free = kind.usable.count_ones();
@@ -398,7 +399,7 @@ fn offers(state: &State, choices: &mut Choices, face: &Face, shape: &Shape) -> O
         }
         let choice = choices.choose(state, face.class, kind.usable, want).as_ref().ok()?;
         let gbps = Reverse(choice.mbps / 1_000);
-        Some((Some(kind.gpu_type), Offer { devices_free, gpus_free, gbps, cores_free }))
+        Some((Some(kind.gpu_type), Offer { splits_devices, devices_free, gpus_free, gbps, cores_free }))
     };
     // In the order of the shape's types, else of the slots.
     match shape.gpu_types.is_empty() {

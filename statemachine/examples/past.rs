@@ -138,6 +138,7 @@ fn machine() -> RegisterNode {
         has_join_token: false,
         enforced: Default::default(),
         devices: Default::default(),
+        linked: Default::default(),
     }
 }
 

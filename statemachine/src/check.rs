@@ -240,8 +240,13 @@ impl State {
         })
     }
 
-    /// No device is given twice.
+    /// No device is given twice, or is in two groups.
     fn check_devices(&self, id: NodeId, alloc: &Alloc) -> Result<(), Violation> {
+        if let Some(Node { devices, linked, .. }) = self.nodes.get(&id).map(|node| &node.value) {
+            must(linked.are_groups_of(devices), "device_in_one_group", || {
+                format!("node {id} has {devices:?} and {linked:?}")
+            })?;
+        }
         let leases = alloc.leases.iter().filter_map(|token| self.leases.get(token));
         let parts = leases.flat_map(|lease| &lease.value.parts).filter(|part| part.node == id);
         let orphans = alloc.orphans.iter().map(|orphan| &orphan.devices);

@@ -13,7 +13,7 @@ use crate::id::*;
 use crate::invitation::{Accept, Invite};
 use crate::people::CreateToken;
 use crate::record::{
-    Body, Class, Consumption, Devices, GpuHealth, KillStrength, Partition, Role, StoredReply, VerdictKind,
+    Body, Class, Consumption, Devices, GpuHealth, KillStrength, Linked, Partition, Role, StoredReply, VerdictKind,
 };
 pub use crate::record::{PlacePart, RankExit};
 use crate::settings::OrderBy;
@@ -435,6 +435,9 @@ pub struct RegisterNode {
     /// As in the node's record.
     #[serde(with = "Grown::<60>")]
     pub devices: Devices,
+    /// As in the node's record.
+    #[serde(with = "Grown::<84>")]
+    pub linked: Linked,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,8 @@
 //! Covers GPUs (type, health, free), other devices, cores by NUMA domain, and memory. The planner chooses among the GPUs
 //! that fit.
 
+use std::cmp::Reverse;
+
 use crate::id::GpuTypeId;
 use crate::id::Token;
 use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacePart};
@@ -253,10 +255,33 @@ pub fn enough_devices(free: &Devices, shape: &Shape) -> Result<(), NoFit> {
     Ok(())
 }
 
-/// The devices of a new part: of each type those with the lowest numbers. `None` if too few are free.
-pub fn take_devices(free: &Devices, shape: &Shape) -> Option<Devices> {
+/// The devices of a new part, of those that are free on the machine. `None` if there are too few.
+pub fn take_devices(node: &Node, free: &Devices, shape: &Shape) -> Option<Devices> {
     let asked = shape.devices().into_iter().flatten();
-    asked.map(|(of, needs)| Some((of.clone(), lowest(free.of_type(of), *needs)?))).collect()
+    asked.map(|(of, needs)| Some((of.clone(), closest(free.of_type(of), node.linked.of_type(of), *needs)?))).collect()
+}
+
+/// `count` of the free devices, out of as few groups as can be; a device without links is a group of its own. Of the groups
+/// that have enough, one stays whole if another can serve; then the one with the fewest free serves, then the lowest numbers.
+fn closest(free: u64, groups: &[u64], count: u32) -> Option<u64> {
+    if groups.is_empty() || count == 0 {
+        return lowest(free, count);
+    }
+    let alone = groups.iter().fold(free, |alone, group| alone & !group);
+    let alone = (0..u64::BITS).map(|number| 1 << number).filter(|device| alone & device != 0);
+    // What is free of each group, and whether that is all of it.
+    let offers = groups.iter().copied().chain(alone).map(|group| (group & free, group & !free == 0));
+    let enough = offers.clone().filter(|(bits, _)| bits.count_ones() >= count);
+    let breaks = |bits: u64, is_whole: bool| is_whole && bits.count_ones() > count;
+    match enough.min_by_key(|(bits, is_whole)| (breaks(*bits, *is_whole), bits.count_ones(), bits.trailing_zeros())) {
+        Some((bits, _)) => lowest(bits, count),
+        None => {
+            let some = offers.filter(|(bits, _)| *bits != 0);
+            let (most, _) =
+                some.min_by_key(|(bits, is_whole)| (Reverse(bits.count_ones()), *is_whole, bits.trailing_zeros()))?;
+            Some(most | closest(free & !most, groups, count.saturating_sub(most.count_ones()))?)
+        }
+    }
 }
 
 /// The lowest `count` bits of those that are set.
@@ -394,6 +419,7 @@ mod tests {
             enforced: Default::default(),
             withheld: Default::default(),
             devices: [("fpga".to_owned(), 0b1101), ("tpu".to_owned(), 1)].into_iter().collect(),
+            linked: Default::default(),
         }
     }
 
@@ -431,17 +457,35 @@ mod tests {
         let mut alloc = alloc_of(&node, std::iter::empty(), Vec::new());
         let shape = with_devices(&[("fpga", 2)]);
         assert_eq!(room_for(&node, &alloc, &shape), Ok(0));
-        let first = take_devices(&alloc.devices_free, &shape).expect("two are free");
+        let first = take_devices(&node, &alloc.devices_free, &shape).expect("two are free");
         assert_eq!(first.iter().collect::<Vec<_>>(), [("fpga", 0b0101)]);
         alloc.devices_free.take(&first);
         let lack = Err(NoFit::Devices { of: "fpga".into(), needs: 2, free: 1 });
         assert_eq!(room_for(&node, &alloc, &shape), lack);
-        assert_eq!(take_devices(&alloc.devices_free, &shape), None);
+        assert_eq!(take_devices(&node, &alloc.devices_free, &shape), None);
         let both = with_devices(&[("fpga", 1), ("tpu", 1)]);
-        let rest = take_devices(&alloc.devices_free, &both).expect("one of each is free");
+        let rest = take_devices(&node, &alloc.devices_free, &both).expect("one of each is free");
         assert_eq!(rest, alloc.devices_free);
         let never = with_devices(&[("fpga", 4)]);
         assert!(matches!(room_for(&node, &alloc, &never), Err(NoFit::NotAllowed(_))));
+    }
+
+    /// Each choice among seven devices, against all that could be made.
+    #[test]
+    fn linked_devices_come_out_of_the_fewest_groups() {
+        let (groups, alone) = ([0b000_0101, 0b011_1000], [0b000_0010, 0b100_0000]);
+        let spans = |bits: u64| groups.iter().chain(&alone).filter(|group| **group & bits != 0).count();
+        let whole = |bits: u64| groups.iter().filter(|group| **group & !bits == 0).count();
+        for (free, count) in (0..128u64).flat_map(|free| (1..=8).map(move |count| (free, count))) {
+            let all = || (0..128u64).filter(move |bits| bits & !free == 0 && bits.count_ones() == count);
+            let chosen = closest(free, &groups, count);
+            assert_eq!(chosen.map(spans), all().map(spans).min(), "{count} of {free:b}");
+            assert!(chosen.is_none_or(|chosen| all().any(|bits| bits == chosen)), "{count} of {free:b}");
+            if count == 1 {
+                let left = |bits: u64| whole(free & !bits);
+                assert_eq!(chosen.map(left), all().map(left).max(), "one of {free:b}");
+            }
+        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use crate::signals::{Signals, outlive_log_rotation};
 use crate::values::{duration_ms, size_mib};
 use gpu_agent::Left;
 use gpu_agent::agent::containers::{Kind, Programs};
-use gpu_agent::agent::declared::Declared;
+use gpu_agent::agent::declared::{Declared, check_links};
 use gpu_agent::agent::{Hold, admission, checks, rights};
 use gpu_agent::discovery;
 use proto::Secret;
@@ -55,7 +55,7 @@ pub struct Args {
     labels: Vec<String>,
     /// Devices beside GPUs, such as type=fpga,file=/dev/xdma0,variable=FPGAS: jobs ask for them with --device fpga:1, and find the
     /// numbers of theirs in the variable. With count=2 or more, an n in curly braces stands for each one's number in the file's name.
-    /// In the file of settings each is a table, `[[device]]`
+    /// linked=0-1,linked=2+4 names groups of linked ones, of which jobs get theirs. In the file of settings each is a table, `[[device]]`
     #[arg(long = "device", value_name = "type=TYPE,...")]
     devices: Vec<Declared>,
     /// Run all jobs as this user (the agent must be root) [default: in a secure cluster each job runs as its own user]
@@ -111,6 +111,7 @@ struct Values {
 
 impl Args {
     fn values(&self) -> Result<Values, Failure> {
+        self.links()?;
         Ok(Values {
             labels: self.labels()?,
             keep_output: self.keep_output()?,
@@ -130,6 +131,10 @@ impl Args {
             true => Ok(labels),
             false => Err(Failure::usage("--label: a machine has at most 32 labels, of at most 128 bytes")),
         }
+    }
+
+    fn links(&self) -> Result<(), Failure> {
+        check_links(&self.devices).map_err(|why| Failure::usage(format!("--device: {why}")))
     }
 
     fn keep_output(&self) -> Result<Duration, Failure> {
@@ -177,6 +182,7 @@ impl Args {
             gpus.map(|error| wrong("--gpus", &error)),
             user.map(|error| wrong("--run-as", &error)),
             self.labels().err(),
+            self.links().err(),
             self.keep_output().err(),
             self.output_limit().err(),
             self.keep_images().err(),

@@ -272,7 +272,8 @@ fn words_of(option: &Arg, name: &str, value: &DeValue<'_>) -> Result<Vec<String>
     }
 }
 
-/// The word for a `[[device]]`: `--device=count=2,type=fpga`. A key with several values is repeated.
+/// The word for a `[[device]]`: `--device=count=2,type=fpga`. A key with several values is repeated, and a list of
+/// numbers among these is joined: `linked=0+1`.
 fn declared(table: &DeTable<'_>) -> Result<String, String> {
     let mut words = Vec::new();
     for (key, value) in table {
@@ -285,6 +286,12 @@ fn declared(table: &DeTable<'_>) -> Result<String, String> {
             words.push(match value {
                 DeValue::String(text) if !text.contains(',') => format!("{key}={text}"),
                 DeValue::Integer(number) => format!("{key}={number}"),
+                DeValue::Array(group) if key == "linked" => {
+                    let number = |value: &DeValue<'_>| value.as_integer().map(ToString::to_string);
+                    let numbers: Option<Vec<String>> = group.iter().map(|value| number(value.get_ref())).collect();
+                    let wrong = || format!("{key} of a {DEVICE} has lists of numbers, such as [[0, 1], [2, 3]]");
+                    format!("{key}={}", numbers.ok_or_else(wrong)?.join("+"))
+                }
                 _ => return Err(format!("{key} of a {DEVICE} is a text without a comma, or a number")),
             });
         }
@@ -452,6 +459,7 @@ mod tests {
         for (text, wanted) in [
             ("[[device]]\ntype = \"a,b\"\n", "FILE, line 1: type of a device is a text without a comma, or a number"),
             ("[[device]]\ntype = true\n", "type of a device is a text"),
+            ("[[device]]\ntype = \"a\"\nlinked = [[0, true]]\n", "linked of a device has lists of numbers"),
         ] {
             let told = refused(text, Service::Agent);
             assert!(told.contains(wanted), "{text:?}: {told}");

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::str::FromStr;
 
 use proto::devices::numbers;
-use proto::v1::DesiredLease;
+use proto::v1::{DesiredLease, DeviceGroup};
 
 use crate::shim::record::Closed;
 
@@ -17,7 +17,7 @@ const NUMBER: &str = "{n}";
 /// Most devices of one type.
 const MOST: u32 = u64::BITS;
 
-/// Devices of one type, as they are written: `type=fpga,count=2,file=/dev/xdma{n},variable=FPGAS`.
+/// Devices of one type, as they are written: `type=fpga,count=2,file=/dev/xdma{n},variable=FPGAS,linked=0-1`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Declared {
     of: String,
@@ -27,6 +27,42 @@ pub struct Declared {
     /// In which a job finds the values of its devices; empty = in none.
     variable: String,
     value: String,
+    /// Groups of linked devices, with a bit for each number. They may name devices of other declarations of the type.
+    linked: Vec<u64>,
+}
+
+/// A group as it is written: numbers and spans of them, joined by `+`.
+fn group(text: &str) -> Result<u64, String> {
+    let span = |span: &str| {
+        let number = |text: &str| text.trim().parse::<u32>().ok().filter(|number| *number < MOST);
+        let (first, last) = span.split_once('-').unwrap_or((span, span));
+        let (first, last) = (number(first)?, number(last)?);
+        (first <= last).then(|| (first..=last).fold(0u64, |bits, number| bits | 1 << number))
+    };
+    let bits = text.split('+').try_fold(0, |bits, word| Some(bits | span(word)?));
+    bits.filter(|bits| bits.count_ones() > 1).ok_or_else(|| {
+        let examples = "0-3 or 0+2; in a file [[0, 1], [2, 3]]";
+        format!("linked is {text:?}, must be a group of two or more numbers below {MOST}, such as {examples}")
+    })
+}
+
+/// What is wrong with the links of all declarations together.
+pub fn check_links(declared: &[Declared]) -> Result<(), String> {
+    let mut taken: BTreeMap<&str, u64> = BTreeMap::new();
+    for Declared { of, linked, .. } in declared {
+        let count = declared.iter().filter(|other| other.of == *of).map(|other| other.count).sum::<u32>();
+        let taken = taken.entry(of).or_default();
+        for group in linked {
+            if let Some(number) = numbers(*group).find(|number| *number >= count) {
+                return Err(format!("linked names {of} {number}, but their numbers go from 0 to {}", count - 1));
+            }
+            if let Some(number) = numbers(*taken & group).next() {
+                return Err(format!("linked has {of} {number} in two groups; a device can be in one"));
+            }
+            *taken |= group;
+        }
+    }
+    Ok(())
 }
 
 impl FromStr for Declared {
@@ -34,7 +70,7 @@ impl FromStr for Declared {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (of, variable, value) = (String::new(), String::new(), NUMBER.to_owned());
-        let mut declared = Self { of, count: 1, files: Vec::new(), variable, value };
+        let mut declared = Self { of, count: 1, files: Vec::new(), variable, value, linked: Vec::new() };
         for word in text.split(',') {
             let (key, value) = word.split_once('=').ok_or_else(|| format!("{word:?} is not KEY=VALUE"))?;
             match key {
@@ -48,7 +84,8 @@ impl FromStr for Declared {
                 "variable" if value.contains('=') => return Err(format!("{value:?} is no name of a variable")),
                 "variable" => value.clone_into(&mut declared.variable),
                 "value" => value.clone_into(&mut declared.value),
-                _ => return Err(format!("{key:?} is none of type, count, file, variable and value")),
+                "linked" => declared.linked.push(group(value)?),
+                _ => return Err(format!("{key:?} is none of type, count, file, variable, value and linked")),
             }
         }
         let is_known = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
@@ -68,6 +105,8 @@ struct Device {
     files: Vec<String>,
     variable: String,
     value: String,
+    /// Its group as it is declared; 0 = it is in none.
+    group: u64,
 }
 
 impl Device {
@@ -92,7 +131,8 @@ impl Devices {
     pub fn find(declared: &[Declared]) -> (Self, Vec<String>) {
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
         let (mut found, mut notes) = (Vec::new(), Vec::new());
-        for Declared { of, count, files, variable, value } in declared {
+        for Declared { of, count, files, variable, value, .. } in declared {
+            let groups = declared.iter().filter(|other| other.of == *of).flat_map(|other| &other.linked);
             let next = counts.entry(of).or_default();
             let first = std::mem::replace(next, next.saturating_add(*count));
             for number in first..*next {
@@ -104,7 +144,8 @@ impl Devices {
                     Some(file) => format!("there is no {file}"),
                     None => {
                         let (variable, value) = (variable.clone(), named(value));
-                        found.push(Device { of: of.clone(), number, files, variable, value });
+                        let group = groups.clone().find(|group| **group >> number & 1 == 1).copied().unwrap_or(0);
+                        found.push(Device { of: of.clone(), number, files, variable, value, group });
                         continue;
                     }
                 };
@@ -121,6 +162,16 @@ impl Devices {
             *facts.entry(device.of.clone()).or_default() |= 1u64 << device.number;
         }
         facts
+    }
+
+    /// The groups of which two or more devices are there.
+    pub fn linked(&self) -> Vec<DeviceGroup> {
+        let mut groups: BTreeMap<(&str, u64), u64> = BTreeMap::new();
+        for device in self.0.iter().filter(|device| device.group != 0) {
+            *groups.entry((&device.of, device.group)).or_default() |= 1u64 << device.number;
+        }
+        let groups = groups.into_iter().filter(|(_, devices)| devices.count_ones() > 1);
+        groups.map(|((of, _), devices)| DeviceGroup { device_type: of.to_owned(), devices }).collect()
     }
 
     /// Why the lease can't start: it has a device that is not there.
@@ -204,6 +255,36 @@ mod tests {
         assert!(closed(&[("a", 1), ("b", 1)]).is_empty());
     }
 
+    fn parsed(texts: &[&str]) -> Vec<Declared> {
+        texts.iter().map(|text| text.parse().unwrap()).collect()
+    }
+
+    #[test]
+    fn a_group_has_those_of_its_devices_that_are_there() {
+        let declared = parsed(&[
+            "type=a,count=4,linked=0+2,linked=3-4",
+            "type=a,count=2,file=/no/such/file",
+            "type=a,count=2,linked=1+5-7",
+            "type=b,count=2",
+        ]);
+        assert_eq!(check_links(&declared), Ok(()));
+        let group = |devices| DeviceGroup { device_type: "a".into(), devices };
+        assert_eq!(Devices::find(&declared).0.linked(), [group(0b101), group(0b1100_0010)]);
+    }
+
+    #[test]
+    fn wrong_links_are_refused() {
+        for wrong in ["", "1", "1+1", "3-1", "0-64", "0+", "0-1-2", "all"] {
+            let why = format!("type=a,count=4,linked={wrong}").parse::<Declared>().unwrap_err();
+            assert!(why.starts_with(&format!("linked is {wrong:?}, must be a group")), "{why}");
+        }
+        let why = |texts: &[&str]| check_links(&parsed(texts)).unwrap_err();
+        let beyond = why(&["type=a,count=2,linked=1-2", "type=b,count=4"]);
+        assert_eq!(beyond, "linked names a 2, but their numbers go from 0 to 1");
+        let twice = why(&["type=a,count=2,linked=0-1", "type=a,linked=1-2"]);
+        assert_eq!(twice, "linked has a 1 in two groups; a device can be in one");
+    }
+
     #[test]
     fn a_wrong_declaration_is_refused() {
         for (text, why) in [
@@ -212,7 +293,7 @@ mod tests {
             ("count=2", "type is \"\", must be 1 to 64 of a-z 0-9 . _ -"),
             ("type=fpga,count=0", "count is \"0\", must be 1 to 64"),
             ("type=fpga,file=xdma", "file is \"xdma\", must begin with /"),
-            ("type=fpga,path=/dev/x", "\"path\" is none of type, count, file, variable and value"),
+            ("type=fpga,path=/dev/x", "\"path\" is none of type, count, file, variable, value and linked"),
         ] {
             assert_eq!(text.parse::<Declared>(), Err(why.to_owned()));
         }

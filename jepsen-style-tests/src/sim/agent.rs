@@ -488,6 +488,7 @@ impl World {
             labels: [("rack".to_owned(), format!("r{}", agent / AGENTS_PER_RACK))].into(),
             enforced: [("memory".to_owned(), "cgroup2".to_owned())].into(),
             devices: [(DEVICE.to_owned(), 0b11)].into(),
+            linked_devices: vec![v1::DeviceGroup { device_type: DEVICE.to_owned(), devices: 0b11 }; agent % 2],
         }
     }
 }

@@ -178,7 +178,7 @@ fn a_machine_is_printed_as_before() {
         }],
         remark: "its clock is wrong".into(),
         enforced: HashMap::from([("memory".into(), "cgroup2".into())]),
-        devices: HashMap::from([("fpga".into(), v1::DeviceCount { count: 4, free: 1 })]),
+        devices: HashMap::from([("fpga".into(), v1::DeviceCount { count: 4, free: 1, linked: vec![0b101] })]),
     };
     check("machine", &super::node(&machine));
 }

@@ -3,6 +3,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 
 use super::{none_if_empty, time, token};
+use crate::devices::numbers;
 use crate::v1;
 
 pub fn node(node: &v1::Node) -> Value {
@@ -33,7 +34,8 @@ pub fn node(node: &v1::Node) -> Value {
 }
 
 fn device(device: &v1::DeviceCount) -> Value {
-    json!({ "count": device.count, "free": device.free })
+    let linked: Vec<Vec<u32>> = device.linked.iter().map(|group| numbers(*group).collect()).collect();
+    json!({ "count": device.count, "free": device.free, "linked": linked })
 }
 
 fn window(window: &v1::NodeWindow) -> Value {

@@ -393,7 +393,7 @@ impl Api {
             labels: node.labels.clone().into_iter().collect(),
             remark,
             enforced: node.enforced.clone().into_iter().collect(),
-            devices: node.devices.iter().map(|(of, bits)| (of.to_owned(), device(bits, &alloc, of))).collect(),
+            devices: node.devices.iter().map(|(of, _)| (of.to_owned(), device(node, &alloc, of))).collect(),
         }
     }
 }
@@ -404,8 +404,9 @@ fn silent_in(context: &LeaderContext, id: NodeId) -> (u64, u64) {
     (heard_ms / 1_000, UNHEARD_MS.saturating_sub(heard_ms) / 1_000 + 1)
 }
 
-fn device(bits: u64, alloc: &Alloc, of: &str) -> v1::DeviceCount {
-    v1::DeviceCount { count: bits.count_ones(), free: alloc.devices_free.count(of) }
+fn device(node: &Node, alloc: &Alloc, of: &str) -> v1::DeviceCount {
+    let linked = node.linked.of_type(of).to_vec();
+    v1::DeviceCount { count: node.devices.count(of), free: alloc.devices_free.count(of), linked }
 }
 
 fn silence(conflict: &str) -> String {

@@ -8,7 +8,7 @@ use proto::v1;
 use statemachine::apply::{NODE_NAME_BYTES, NUMA_DOMAINS};
 use statemachine::command::*;
 use statemachine::fit::{MAX_GPUS, is_unfit};
-use statemachine::record::{Class, Consumption, Devices, Exit, GpuUse, Nic, NodeAdmin};
+use statemachine::record::{Class, Consumption, Devices, Exit, GpuUse, Linked, Nic, NodeAdmin};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
 
@@ -160,6 +160,7 @@ pub fn register(request: v1::RegisterRequest, present: Present) -> Result<Regist
         has_join_token: false,
         enforced: if present.level < 2 { BTreeMap::new() } else { machine.enforced.into_iter().collect() },
         devices: devices(machine.devices, present),
+        linked: linked(machine.linked_devices, present),
     })
 }
 
@@ -253,6 +254,10 @@ fn class(links: v1::MachineLinks, gpus: usize, fields: &mut Fields) -> Class {
 
 fn devices(told: HashMap<String, u64>, present: Present) -> Devices {
     told.into_iter().filter(|_| present.level >= 2).collect()
+}
+
+fn linked(told: Vec<v1::DeviceGroup>, present: Present) -> Linked {
+    told.into_iter().filter(|_| present.level >= 2).map(|group| (group.device_type, group.devices)).collect()
 }
 
 fn running(part: &v1::RunningPart, present: Present, fields: &mut Fields) -> RunningPart {

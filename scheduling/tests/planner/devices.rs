@@ -53,6 +53,20 @@ fn other_jobs_leave_machines_with_devices_alone() {
 }
 
 #[test]
+fn a_job_goes_to_the_machine_on_which_linked_devices_are_free() {
+    let mut site = Site::default();
+    let small = site.join_linked("n1", cpu_only(), 0b0111, &[0b0101]);
+    let large = site.join_linked("n2", cpu_only(), 0b1111, &[0b1110]);
+    for count in [3, 2, 1] {
+        submit(&mut site, wants("fpga", count), 0, 0);
+    }
+    let plan = site.plan();
+    let parts = plan.places.iter().flat_map(|place| &place.parts);
+    let given: Vec<_> = parts.map(|part| (part.node, part.devices.of_type("fpga"))).collect();
+    assert_eq!(given, [(large, 0b1110), (small, 0b0101), (small, 0b0010)]);
+}
+
+#[test]
 fn a_license_is_kept_for_the_first_job_that_lacks_it() {
     let mut site = Site::default();
     site.join("n1", cpu_only());

@@ -128,6 +128,14 @@ impl Site {
         self.registered(register)
     }
 
+    /// With these FPGAs, of which these groups are linked; all as bits.
+    pub fn join_linked(&mut self, name: &str, machine: MachineModel, fpgas: u64, groups: &[u64]) -> NodeId {
+        let of_type = |bits: &u64| ("fpga".to_owned(), *bits);
+        let (devices, linked) = ([of_type(&fpgas)].into_iter().collect(), groups.iter().map(of_type).collect());
+        let register = RegisterNode { devices, linked, ..self.registration(name, machine, &[]) };
+        self.registered(register)
+    }
+
     fn registration(&self, name: &str, machine: MachineModel, labels: &[(&str, &str)]) -> RegisterNode {
         let id = self.state.nodes.len() as u8 + 1;
         let gpus = (0..machine.class.gpus).map(|slot| GpuFacts {
@@ -162,6 +170,7 @@ impl Site {
             has_join_token: false,
             enforced: Default::default(),
             devices: Default::default(),
+            linked: Default::default(),
         }
     }
 

@@ -124,6 +124,11 @@ fn check_fields(register: &RegisterNode) -> Result<(), Rejection> {
     if register.devices.iter().count() > DEVICES || !register.devices.iter().all(|(of, _)| is_slug(of)) {
         return wrong(format!("devices: at most {DEVICES} types, each named with 1 to 64 of a-z 0-9 . _ -"));
     }
+    if !register.linked.are_groups_of(&register.devices) {
+        return wrong(
+            "linked_devices: each group has two or more of the machine's devices, and none of another".into(),
+        );
+    }
     if register.max_token.next().is_none() {
         return wrong(format!("max_token is {}, the last of its generation", register.max_token));
     }
@@ -450,6 +455,7 @@ fn write_node(
         enforced: register.enforced.clone(),
         withheld: old.as_ref().map(|old| old.value.withheld.clone()).unwrap_or_default(),
         devices: register.devices.clone(),
+        linked: register.linked.clone(),
     };
     node.withhold();
     state.forget_lacks(id);

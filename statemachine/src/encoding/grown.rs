@@ -109,6 +109,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 80, of: "SetPolicy", name: "trace_collector", level: 2 },
     Field { number: 81, of: "Meta", name: "traced_rev", level: 2 },
     Field { number: 82, of: "Consumption", name: "oom_killed", level: 2 },
+    Field { number: 83, of: "Node", name: "linked", level: 2 },
+    Field { number: 84, of: "RegisterNode", name: "linked", level: 2 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

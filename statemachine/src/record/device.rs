@@ -59,6 +59,51 @@ impl FromIterator<(String, u64)> for Devices {
     }
 }
 
+/// Which devices of one machine are linked, by type: groups, each with a bit for each of its devices. A device is in one
+/// group at most. Devices of a type that is left out count as equal.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Linked(BTreeMap<String, Vec<u64>>);
+
+impl Linked {
+    /// Each type with its groups.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &[u64])> {
+        self.0.iter().map(|(of, groups)| (of.as_str(), groups.as_slice()))
+    }
+
+    /// The groups of this type.
+    pub fn of_type(&self, of: &str) -> &[u64] {
+        self.0.get(of).map_or(&[], Vec::as_slice)
+    }
+
+    /// Whether each group has two or more of these devices, and none of another group.
+    pub fn are_groups_of(&self, devices: &Devices) -> bool {
+        self.iter().all(|(of, groups)| {
+            let rest = |left: u64, group: &u64| (group.count_ones() > 1 && group & !left == 0).then_some(left & !group);
+            !groups.is_empty() && groups.iter().try_fold(devices.of_type(of), rest).is_some()
+        })
+    }
+
+    /// For each type with groups, the most of these devices that one group has; 1 at least.
+    pub fn most_of(&self, devices: &Devices) -> Counts {
+        let most = |(of, groups): (&str, &[u64])| {
+            let counts = groups.iter().map(|group| (group & devices.of_type(of)).count_ones());
+            (of.to_owned(), counts.fold(1, u32::max))
+        };
+        self.iter().map(most).collect()
+    }
+}
+
+/// Of groups, each with its type.
+impl FromIterator<(String, u64)> for Linked {
+    fn from_iter<T: IntoIterator<Item = (String, u64)>>(each: T) -> Self {
+        let mut linked = Self::default();
+        for (of, group) in each {
+            linked.0.entry(of).or_default().push(group);
+        }
+        linked
+    }
+}
+
 /// A license of the cluster: a number of jobs, or of their shares, that may use something at a time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct License {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::Devices;
+use super::{Devices, Linked};
 use crate::encoding::grown::Grown;
 use crate::id::*;
 
@@ -50,6 +50,9 @@ pub struct Node {
     /// Its devices beside the GPUs.
     #[serde(with = "Grown::<55>")]
     pub devices: Devices,
+    /// Which of these are linked.
+    #[serde(with = "Grown::<83>")]
+    pub linked: Linked,
 }
 
 /// A machine that was removed from a secure cluster. It is kept for good, since certificates never end.

@@ -418,6 +418,7 @@ fn log_entries_are_encoded_as_they_were() {
         ("register_node.enforced", limited.collect()),
         ("submit_job.attached", commands().into_iter().filter_map(with_attached).collect()),
         ("devices", devices::told()),
+        ("devices.linked", devices::told_linked()),
         ("updates", updates::told()),
         ("accounts", accounts::told()),
     ] {

@@ -141,6 +141,9 @@ pub fn registration(
     }
     let fpgas = [0b111, 0b011, 0b100, 0][usize::from(fate / 4 % 4)];
     register.devices = [("fpga".to_owned(), fpgas), ("tpu".to_owned(), u64::from(n))].into_iter().collect();
+    // Now and then with a device that the machine lacks, which is refused.
+    let is_linked = fpgas == 0b111 || fate % 32 == 4;
+    register.linked = is_linked.then(|| ("fpga".to_owned(), 0b101)).into_iter().collect();
     register.kill = if n == 1 { KillStrength::Weak } else { KillStrength::Cgroup };
     if fate % 5 == 4 {
         // A GPU of another machine.

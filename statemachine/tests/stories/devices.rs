@@ -54,6 +54,45 @@ fn a_device_is_of_one_job_at_a_time() {
     assert_eq!(fpgas(&world, third), [0b0001]);
 }
 
+fn with_links(bits: u64, groups: &[u64]) -> RegisterNode {
+    let linked = groups.iter().map(|group| ("fpga".to_owned(), *group)).collect();
+    RegisterNode { linked, ..with_fpgas("n1", 1, bits) }
+}
+
+#[test]
+fn a_job_gets_linked_devices_and_a_single_one_leaves_whole_groups_alone() {
+    let mut world = World::new();
+    let (node, _) = world.register(with_links(0b111_1111, &[0b000_0101, 0b000_1010, 0b011_0000]));
+    let start = |world: &mut World, count: u32| {
+        let job = world.submit(wants(1, &[("fpga", count)]));
+        let token = world.place(job, &[node]).expect("enough are free");
+        (token, fpgas(world, token)[0])
+    };
+    let started = [1, 2, 1, 1].map(|count| start(&mut world, count));
+    // The one without links, a pair, and both halves of the next pair.
+    assert_eq!(started.map(|(_, bits)| bits), [0b100_0000, 0b000_0101, 0b000_0010, 0b000_1000]);
+    assert_eq!(start(&mut world, 2).1, 0b011_0000);
+
+    // No job waits for links.
+    finish(&mut world, node, started[0].0);
+    finish(&mut world, node, started[2].0);
+    assert_eq!(start(&mut world, 2).1, 0b100_0010);
+}
+
+#[test]
+fn links_are_of_devices_that_the_machine_has_and_last_until_it_tells_others() {
+    let mut world = World::new();
+    for groups in [&[0b0001][..], &[0b1100], &[0b0011, 0b0110], &[0]] {
+        let (code, detail) = refused(&mut world, Command::RegisterNode(Box::new(with_links(0b0111, groups))));
+        assert!(code == Code::InvalidSpec && detail.starts_with("linked_devices: "), "{groups:?}: {detail}");
+    }
+    let (node, _) = world.register(with_links(0b0111, &[0b0101]));
+    let pair = wants(1, &[("fpga", 2)]).spec.shape;
+    assert_eq!(world.part(node, &pair).devices.of_type("fpga"), 0b0101);
+    world.register(with_links(0b0111, &[]));
+    assert_eq!(world.part(node, &pair).devices.of_type("fpga"), 0b0011);
+}
+
 #[test]
 fn each_machine_of_a_gang_gives_its_own_devices() {
     let mut world = World::new();

@@ -129,7 +129,7 @@ impl World {
             gpu_order: free.take(usize::try_from(shape.gpus_per_node()).unwrap()).collect(),
             cores_by_numa: fit::take_cores(alloc, cores, &[]).unwrap_or_else(|| vec![u16::try_from(cores).unwrap()]),
             mem_mib,
-            devices: fit::take_devices(&alloc.devices_free, shape).unwrap_or_default(),
+            devices: fit::take_devices(node, &alloc.devices_free, shape).unwrap_or_default(),
         }
     }
 
@@ -265,6 +265,7 @@ pub fn machine(name: &str, seed: u8, gpus: u8) -> RegisterNode {
         has_join_token: false,
         enforced: Default::default(),
         devices: Default::default(),
+        linked: Default::default(),
     }
 }
 

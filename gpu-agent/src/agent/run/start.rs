@@ -445,6 +445,7 @@ impl Equipment {
             labels: options.labels.clone().into_iter().collect(),
             enforced: self.enforced.words().collect(),
             devices: self.devices.facts(),
+            linked_devices: self.devices.linked(),
         }
     }
 

@@ -144,6 +144,7 @@ pub(super) fn commands() -> Vec<Command> {
             has_join_token: false,
             enforced: Default::default(),
             devices: Devices::default(),
+            linked: Linked::default(),
         })),
         Command::GpuHealth(GpuHealthChange {
             node: NodeId(1),

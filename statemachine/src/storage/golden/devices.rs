@@ -7,6 +7,10 @@ fn some() -> Devices {
     [("fpga".to_owned(), 0b101), ("tpu".to_owned(), 1 << 63)].into_iter().collect()
 }
 
+fn linked() -> Linked {
+    [("fpga".to_owned(), 0b101)].into_iter().collect()
+}
+
 pub(super) fn records(golden: &mut Golden) {
     let mut asks = job();
     asks.spec.shape.machines.get_or_insert_default().devices = [("fpga".to_owned(), 2)].into();
@@ -17,6 +21,8 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("lease.devices", &versioned(holds));
     let has = Node { devices: some(), ..node(NodeAdmin::Ready, KillStrength::Weak) };
     golden.record("node.devices", &versioned(has));
+    let has = Node { devices: some(), linked: linked(), ..node(NodeAdmin::Ready, KillStrength::Weak) };
+    golden.record("node.linked", &versioned(has));
     let mut free = alloc();
     free.devices_free = some();
     free.orphans[0].devices = some();
@@ -51,4 +57,14 @@ pub(super) fn told() -> Vec<Cmd> {
         Some(Cmd { request: None, actor: "agent n".into(), body })
     });
     with_devices.collect()
+}
+
+/// A registration with linked devices.
+pub(super) fn told_linked() -> Vec<Cmd> {
+    let with_links = told().into_iter().filter_map(|mut cmd| {
+        let Command::RegisterNode(register) = &mut cmd.body else { return None };
+        register.linked = linked();
+        Some(cmd)
+    });
+    with_links.collect()
 }

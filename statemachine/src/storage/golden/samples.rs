@@ -269,6 +269,7 @@ pub(super) fn node(admin: NodeAdmin, kill: KillStrength) -> Node {
         enforced: Default::default(),
         withheld: Default::default(),
         devices: Devices::default(),
+        linked: Linked::default(),
     }
 }
 
