@@ -23,6 +23,7 @@ use trust::{Ca, Holder, Key, Pass};
 use super::access::Access;
 use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount};
 use super::attempts::{Attempts, Kept};
+use super::containers::lock_in;
 use super::core::{Event, Launch};
 use super::cpus::Cpus;
 use super::declared::Devices;
@@ -94,6 +95,8 @@ pub struct Setup {
     pub access: Access,
     pub shim: Vec<OsString>,
     pub containment: Containment,
+    /// The agent's directory for containers.
+    pub containers: PathBuf,
     pub enforced: Enforced,
     /// NUMA domain of each GPU, by UUID.
     pub numa_of_gpu: BTreeMap<String, usize>,
@@ -407,7 +410,7 @@ impl Launcher {
             input: body.input && rank == 0,
             limits,
             has_amd_gpus: !setup.rocr.is_empty(),
-            inside: launch.root.as_ref().map(|root| self.inside(root, body)),
+            inside: launch.root.as_ref().map(|root| self.inside(token, root, body)),
             terminal: attached::has_terminal(body, rank),
             warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
             attached: attached::of_rank(lease, body, script, &setup.node_name, rank),
@@ -420,7 +423,7 @@ impl Launcher {
         Ok((dir, lock))
     }
 
-    fn inside(&self, root: &Root, body: &v1::JobBody) -> Inside {
+    fn inside(&self, token: u64, root: &Root, body: &v1::JobBody) -> Inside {
         let mount = |mount: &v1::Mount| Mount {
             source: mount.source.clone().into(),
             target: mount.target.clone().into(),
@@ -428,6 +431,7 @@ impl Launcher {
         };
         Inside {
             holder: root.holder,
+            lock: lock_in(&self.setup.containers, token),
             image: body.image.clone(),
             always: vec![self.attempts.root().to_owned(), DEVICES.into()],
             mounts: body.mounts.iter().map(mount).collect(),

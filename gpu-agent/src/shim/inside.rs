@@ -17,7 +17,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::unistd::{Gid, Uid, setegid, seteuid, setgroups};
-use rustix::fs::{Access, CWD, Mode, OFlags, access, mkdirat, open, openat};
+use rustix::fs::{Access, CWD, FlockOperation, Mode, OFlags, access, flock, mkdirat, open, openat};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use rustix::process::{chdir, fchdir, umask};
@@ -45,6 +45,15 @@ pub struct Container {
     /// Its user namespace, if it has one of its own.
     user: Option<File>,
     files: File,
+    /// Keeps its holder; `None` in a trial.
+    _lock: Option<File>,
+}
+
+/// Shares the lock that keeps a holder, until the file is closed.
+pub fn share(lock: &Path) -> io::Result<File> {
+    let file = File::open(lock)?;
+    flock(&file, FlockOperation::NonBlockingLockShared)?;
+    Ok(file)
 }
 
 /// Why a rank does not get into its container.
@@ -65,7 +74,11 @@ impl Refused {
 impl Container {
     /// That of a rank's container; `None` = it runs in none. To be called where the holder still has its number.
     pub fn of(spec: &Spec) -> io::Result<Option<Self>> {
-        spec.inside.as_ref().map(|inside| Self::held_by(inside.holder)).transpose()
+        let kept = |inside: &Inside| {
+            let lock = share(&inside.lock)?;
+            Ok(Self { _lock: Some(lock), ..Self::held_by(inside.holder)? })
+        };
+        spec.inside.as_ref().map(kept).transpose()
     }
 
     pub fn held_by(holder: Pid) -> io::Result<Self> {
@@ -73,7 +86,7 @@ impl Container {
         let number = holder.number.to_string();
         let (user, own) = (space(&number, "user")?, space("self", "user")?);
         let is_own = user.metadata()?.ino() == own.metadata()?.ino();
-        let container = Self { user: (!is_own).then_some(user), files: space(&number, "mnt")? };
+        let container = Self { user: (!is_own).then_some(user), files: space(&number, "mnt")?, _lock: None };
         // Checked last: another process may have got the number.
         if holder.is_alive() { Ok(container) } else { Err(io::Error::other("the container has ended")) }
     }
@@ -100,7 +113,7 @@ impl Container {
     pub fn lent() -> io::Result<Self> {
         let files = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stderr(), 10)?;
         rustix::stdio::dup2_stderr(File::options().write(true).open("/dev/null")?)?;
-        Ok(Self { user: None, files: files.into() })
+        Ok(Self { user: None, files: files.into(), _lock: None })
     }
 
     /// Has a rank's process enter the container, which shows what the job may see of the machine. Returns where the rank

@@ -101,6 +101,8 @@ pub struct Spec {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inside {
     pub holder: Pid,
+    /// The holder lives as long as a process shares the lock of this file.
+    pub lock: PathBuf,
     pub image: String,
     /// Paths of this machine that it shows, whatever the job asks for.
     pub always: Vec<PathBuf>,
@@ -560,6 +562,7 @@ mod tests {
             has_amd_gpus: true,
             inside: Some(Inside {
                 holder: Pid { number: 7, start: 300 },
+                lock: "/l".into(),
                 image: "debian:12".into(),
                 always: vec!["/a".into()],
                 mounts: vec![Mount { source: "/s".into(), target: "/t".into(), read_only: true }],

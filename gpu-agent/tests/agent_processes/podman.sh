@@ -14,7 +14,8 @@ for dir in /bin /sbin /lib /lib64 /usr /etc; do
     if [ -L $dir ]; then cp -P $dir .; elif [ -e $dir ]; then mkdir .$dir && mount --rbind $dir .$dir; fi
 done
 mount --rbind /proc proc && mount --rbind /dev dev && cp "$2" .ares-holder && echo of the image > note
-pivot_root . old && umount -l old && exec -a /.ares-holder /.ares-holder "$3"'
+touch ".$6" && mount --bind -o ro "$5" ".$6"
+pivot_root . old && umount -l old && exec -a /.ares-holder /.ares-holder "$3" "$6"'
 
 case "$1 $2" in
 "image inspect") [ -e "$(image "$last")" ] && echo 7 ;;
@@ -31,15 +32,19 @@ case "$1 $2" in
 "info "*) echo "$here" ;;
 "ps "*) ls "$here/containers" ;;
 "rm "*)
-    if [ -e "$here/containers/$last" ]; then kill -9 "$(cat "$here/containers/$last")"; fi
+    # It may have ended by itself.
+    pid=$(cat "$here/containers/$last" 2>/dev/null) && grep -qsF -- "$last" "/proc/$pid/cmdline" && kill -9 "$pid"
     rm -f "$here/containers/$last" ;;
 "run "*)
     while [ "$1" != --volume ]; do shift; done
+    # --volume HOLDER:... --volume LOCK:... IMAGE NAME PLACE_OF_LOCK
+    name=$6
     root=$(mktemp -d "$here/root.XXXX")
     env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin OF_IMAGE=yes setsid unshare --mount \
-        bash -c "$make" bash "$root" "${2%%:*}" "$last" "$here/containers/$last" </dev/null >/dev/null 2>"$here/error" &
+        bash -c "$make" bash "$root" "${2%%:*}" "$name" "$here/containers/$name" "${4%%:*}" "$7" \
+        </dev/null >/dev/null 2>"$here/error" &
     for _ in {1..500}; do
-        pid=$(cat "$here/containers/$last" 2>/dev/null) && [ "$(readlink "/proc/$pid/exe")" = /.ares-holder ] && exit 0
+        pid=$(cat "$here/containers/$name" 2>/dev/null) && [ "$(readlink "/proc/$pid/exe")" = /.ares-holder ] && exit 0
         sleep 0.01
     done
     cat "$here/error" >&2

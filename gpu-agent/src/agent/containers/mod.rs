@@ -7,8 +7,9 @@ mod images;
 mod program;
 mod trouble;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
@@ -35,6 +36,8 @@ pub const KEEP_IMAGES: Duration = Duration::from_secs(30 * 24 * 3_600);
 pub const LABEL: &str = "containers";
 /// In the agent's directory.
 const DIR: &str = "containers";
+/// Follows an attempt's token in the name of its lock's file.
+const LOCK: &str = ".lock";
 /// Time between two looks for a program.
 const LOOK: Duration = Duration::from_secs(60);
 /// Time until a program that did not work is tried again.
@@ -92,6 +95,8 @@ struct State {
     tidied: Option<Instant>,
     /// Attempts that have a container or wait for one, with its image; empty = an earlier agent made it.
     held: BTreeMap<u64, String>,
+    /// What keeps the holders of the containers that this agent made, by token.
+    locks: BTreeMap<u64, File>,
     /// One attempt at a time looks for an image and fetches it.
     turns: BTreeMap<String, Arc<Mutex<()>>>,
 }
@@ -99,6 +104,17 @@ struct State {
 /// The directory for an agent's containers.
 pub fn dir_of(agent: &Path) -> PathBuf {
     agent.join(DIR)
+}
+
+/// The file in that directory whose lock keeps the holder of an attempt's container.
+pub fn lock_in(dir: &Path, token: u64) -> PathBuf {
+    dir.join(format!("{token}{LOCK}"))
+}
+
+/// The attempts that have such a file.
+fn locks_in(dir: &Path) -> impl Iterator<Item = u64> {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    files.filter_map(|file| file.file_name().to_str()?.strip_suffix(LOCK)?.parse().ok())
 }
 
 impl Containers {
@@ -215,14 +231,34 @@ impl Containers {
         let Setup { shim, containment, .. } = &self.0.setup;
         let _trial = self.0.trial.lock().unwrap_or_else(PoisonError::into_inner);
         let name = self.name(0);
-        program.end(&name)?;
+        self.release(program, 0)?;
         let tried = program
             .empty()
-            .and_then(|image| program.hold(&name, &image, &[]))
+            .and_then(|image| self.hold(program, 0, &image, &[]))
             .and_then(|()| holder::begun(&name).ok_or_else(|| "its processes are not on this machine".to_owned()))
             .and_then(|holder| probe(shim, containment, Some(holder)));
-        let ended = program.end(&name);
+        let ended = self.release(program, 0);
         tried.and(ended)
+    }
+
+    /// Makes a container, which lasts as long as this agent or a rank in it.
+    fn hold(&self, program: &dyn Program, token: u64, image: &str, shown: &[Shown]) -> Result<(), String> {
+        let path = lock_in(&self.0.setup.site.dir, token);
+        let lock = holder::keep(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        self.state().locks.insert(token, lock);
+        program.hold(&self.name(token), image, &path, shown)
+    }
+
+    /// Ends a container. Its holder ends even if the program fails.
+    fn release(&self, program: &dyn Program, token: u64) -> Result<(), String> {
+        let ended = program.end(&self.name(token));
+        self.let_go(token);
+        ended
+    }
+
+    fn let_go(&self, token: u64) {
+        let _ = fs::remove_file(lock_in(&self.0.setup.site.dir, token));
+        self.state().locks.remove(&token);
     }
 
     fn made(&self, token: u64, image: &str, body: &v1::JobBody) -> Result<Root, Failure> {
@@ -230,7 +266,7 @@ impl Containers {
         let program = program.ok_or_else(|| Failure::of_node("this machine runs no containers".into()))?;
         self.fetch(&*program, token, image)?;
         let name = self.name(token);
-        let held = program.hold(&name, image, &self.shown(body)).and_then(|()| root(&name));
+        let held = self.hold(&*program, token, image, &self.shown(body)).and_then(|()| root(&name));
         held.map_err(|said| {
             self.end(token);
             let is_machines = self.try_out(&*program).is_err();
@@ -310,7 +346,9 @@ impl Containers {
             );
             Vec::new()
         });
-        for token in names.iter().filter_map(|name| name.strip_prefix(&self.names())?.parse::<u64>().ok()) {
+        let listed = names.iter().filter_map(|name| name.strip_prefix(&self.names())?.parse::<u64>().ok());
+        // Apptainer does not list a container whose holder has ended.
+        for token in listed.chain(locks_in(&self.0.setup.site.dir)).collect::<BTreeSet<u64>>() {
             if self.0.setup.attempts.may_run(token) {
                 self.state().held.entry(token).or_default();
                 continue;
@@ -345,13 +383,14 @@ impl Containers {
 
     fn end(&self, token: u64) {
         let program = self.state().program.clone();
-        if let Some(program) = program {
-            self.end_with(&*program, token);
+        match program {
+            Some(program) => self.end_with(&*program, token),
+            None => self.let_go(token),
         }
     }
 
     fn end_with(&self, program: &dyn Program, token: u64) {
-        if let Err(said) = program.end(&self.name(token)) {
+        if let Err(said) = self.release(program, token) {
             tracing::warn!(token, said, "the container of an attempt that is over stays for now");
         }
     }

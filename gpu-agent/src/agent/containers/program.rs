@@ -95,9 +95,9 @@ pub trait Program: Send + Sync {
     fn store(&self) -> Option<PathBuf>;
     /// An image without files.
     fn empty(&self) -> Result<String, String>;
-    /// Starts the holder of a new container. `shown`: what the program must show itself if the container can't be changed
-    /// from outside.
-    fn hold(&self, name: &str, image: &str, shown: &[Shown]) -> Result<(), String>;
+    /// Starts the holder of a new container. `lock`: the file whose lock keeps it; `shown`: what the program must show itself
+    /// if the container can't be changed from outside.
+    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[Shown]) -> Result<(), String>;
     /// Ends a container, if it is there.
     fn end(&self, name: &str) -> Result<(), String>;
     /// Names of this agent's containers.
@@ -199,13 +199,24 @@ impl Program for Engine {
         Ok(EMPTY.to_owned())
     }
 
-    fn hold(&self, name: &str, image: &str, _: &[Shown]) -> Result<(), String> {
+    fn hold(&self, name: &str, image: &str, lock: &Path, _: &[Shown]) -> Result<(), String> {
         let holder = format!("{}:{}:ro", self.site.holder().display(), holder::PLACE);
+        let lock = format!("{}:{}:ro", lock.display(), holder::LOCK);
         let mut command = self.call();
         command.args(["run", "--detach", "--pull=never", "--network=host", "--log-driver=none", "--no-healthcheck"]);
         command.args(["--security-opt=label=disable", "--stop-timeout=0", "--name", name, "--label", &self.label()]);
         command.args(self.own_options());
-        command.args(["--entrypoint", holder::PLACE, "--volume", &holder, image, name]);
+        command.args([
+            "--entrypoint",
+            holder::PLACE,
+            "--volume",
+            &holder,
+            "--volume",
+            &lock,
+            image,
+            name,
+            holder::LOCK,
+        ]);
         run(&mut command, STARTS, always).map(drop)
     }
 
@@ -289,11 +300,12 @@ impl Program for Apptainer {
         Ok(empty.display().to_string())
     }
 
-    fn hold(&self, name: &str, image: &str, shown: &[Shown]) -> Result<(), String> {
+    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[Shown]) -> Result<(), String> {
         let bind = |source: &Path, at: &Path, more: &str| format!("--bind={}:{}{more}", source.display(), at.display());
         let mut command = self.call();
         command.args(["exec", "--cleanenv", "--no-mount=home,cwd", "--writable-tmpfs"]);
         command.arg(bind(&self.site.holder(), Path::new(holder::PLACE), ":ro"));
+        command.arg(bind(lock, Path::new(holder::LOCK), ":ro"));
         if self.site.is_root {
             command.arg("--no-privs");
         } else {
@@ -304,7 +316,7 @@ impl Program for Apptainer {
         if self.site.has_gpus {
             command.arg("--nv");
         }
-        command.arg(self.file(image)).args([holder::PLACE, name]);
+        command.arg(self.file(image)).args([holder::PLACE, name, holder::LOCK]);
         detach(command, name)
     }
 

@@ -249,6 +249,7 @@ impl Agent {
             access: self.access.clone(),
             shim: options.shim.clone(),
             containment,
+            containers: containers::dir_of(&self.identity.dir),
             enforced,
             numa_of_gpu,
             rocr,
