@@ -1,4 +1,4 @@
-//! The readers of /sys and /proc on a recorded tree: CPUs, memory, classes out of bridge chains, network cards.
+//! The readers of /sys and /proc on a tree of files: CPUs, memory, classes out of bridge chains, network cards.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -9,6 +9,8 @@ use gpu_agent::discovery::pci::{self, Device};
 
 #[path = "kernel_tree/amd.rs"]
 mod amd;
+#[path = "kernel_tree/amd_recorded.rs"]
+mod amd_recorded;
 
 const TREE: &str = include_str!("fixtures/two-socket-box.tree");
 

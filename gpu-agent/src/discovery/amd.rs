@@ -36,11 +36,14 @@ const OWN_MEMORY: std::ops::RangeInclusive<u64> = 1..=2;
 /// The type of a link of AMD's fabric, and its weight if no other GPU is in between.
 const XGMI: u64 = 11;
 const DIRECT: u64 = 15;
+/// Its weight between partitions of one GPU.
+const INSIDE: u64 = 13;
 /// What the kernel tells of each such link, in MB/s.
 const TOLD_MBPS: u64 = 50_000;
 
 /// GPUs by the numbers of their PCI devices.
-const MODELS: [(&[u64], &str); 11] = [
+const MODELS: [(&[u64], &str); 12] = [
+    (&[0x6860], "MI25"),
     (&[0x66a0, 0x66a1], "MI50"),
     (&[0x738c, 0x738e], "MI100"),
     (&[0x7408, 0x740c], "MI250X"),
@@ -95,7 +98,9 @@ struct Found {
     uuid: String,
     /// For ROCR_VISIBLE_DEVICES: its own number or, if it has none, its place among all GPUs.
     rocr: String,
+    /// Of a partition: that of its GPU.
     bus: String,
+    is_partition: bool,
 }
 
 impl Found {
@@ -107,18 +112,21 @@ impl Found {
         self.links.iter().filter(move |link| link.get("node_to") == Some(&other.device))
     }
 
-    /// Links of AMD's fabric that go to the other GPU.
+    /// Links of AMD's fabric that go to the other GPU, or to another partition of the same. Those that all partitions of a GPU
+    /// share do not count.
     fn fabric_links_to(&self, other: &Self) -> u32 {
-        let is_direct = |link: &&Properties| link.get("type") == Some(&XGMI) && link.get("weight") == Some(&DIRECT);
+        let is_direct = |link: &&Properties| is_fabric(link, DIRECT) || is_fabric(link, INSIDE);
         // Older kernels tell no bandwidth.
         let count = |link: &Properties| (link.get("max_bandwidth").copied().unwrap_or(0) / TOLD_MBPS).max(1);
         self.links_to(other).filter(is_direct).map(count).sum::<u64>() as u32
     }
 
-    /// The generation, such as `gfx942`.
+    /// The generation, such as `gfx942`. Older kernels tell none: then the number of the PCI device.
     fn generation(&self) -> String {
-        let version = self.is("gfx_target_version");
-        format!("gfx{}{:x}{:x}", version / 10_000, version / 100 % 100, version % 100)
+        match self.is("gfx_target_version") {
+            0 => format!("gfx-{:04x}", self.is("device_id")),
+            version => format!("gfx{}{:x}{:x}", version / 10_000, version / 100 % 100, version % 100),
+        }
     }
 }
 
@@ -140,9 +148,12 @@ impl AmdBackend {
         let own_number = |it: &Properties| it.get("unique_id").copied().unwrap_or(0);
         let numbers: Vec<u64> = gpus.iter().map(|(_, it, _)| own_number(it)).collect();
         let is_unique = |number: u64| number != 0 && numbers.iter().filter(|other| **other == number).count() == 1;
+        let devices: Vec<u64> = gpus.iter().map(|(device, _, _)| *device).collect();
+        // Such a link also goes to a CPU in the same package.
+        let is_inside =
+            |link: &Properties| is_fabric(link, INSIDE) && link.get("node_to").is_some_and(|to| devices.contains(to));
         let found = gpus.into_iter().enumerate().map(|(place, (device, it, path))| {
             let number = own_number(&it);
-            let bus = bus_of(&it);
             let (uuid, rocr) = match is_unique(number) {
                 true => (format!("GPU-{}", Uuid::from_u128(number.into()).hyphenated()), format!("GPU-{number:016x}")),
                 false => {
@@ -154,9 +165,11 @@ impl AmdBackend {
             let banks = all_in(&path.join("mem_banks")).into_iter();
             let own = banks.filter(|bank| bank.get("heap_type").is_some_and(|kind| OWN_MEMORY.contains(kind)));
             let bytes: u64 = own.filter_map(|bank| bank.get("size_in_bytes").copied()).sum();
-            let links = ["io_links", "p2p_links"].iter().flat_map(|links| all_in(&path.join(links))).collect();
+            let links: Vec<_> = ["io_links", "p2p_links"].iter().flat_map(|links| all_in(&path.join(links))).collect();
+            let is_partition = links.iter().any(is_inside);
+            let bus = bus_of(&it, is_partition);
             let (id, memory_mib) = (number_in(&path.join("gpu_id")), bytes >> 20);
-            Found { device, id, properties: it, memory_mib, links, uuid, rocr, bus }
+            Found { device, id, properties: it, memory_mib, links, uuid, rocr, bus, is_partition }
         });
         found.collect()
     }
@@ -248,6 +261,8 @@ impl GpuBackend for AmdBackend {
             let busy = fs::read_to_string(device.join("gpu_busy_percent")).ok();
             let busy_pct = busy.and_then(|text| text.trim().parse().ok());
             let load = Load { busy_pct, used_mib: number_in(&device.join("mem_info_vram_used")) >> 20 };
+            // These files tell of the whole GPU.
+            let load = if gpu.is_partition { Load::default() } else { load };
             Reading { gpu_uuid: gpu.uuid, slot, vitals: Vitals { load, ..Vitals::default() } }
         };
         Ok(self.offered(&mut self.seen().slots).into_iter().map(reading).collect())
@@ -319,11 +334,16 @@ fn number_in(file: &Path) -> u64 {
     fs::read_to_string(file).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
 }
 
-/// The address on the PCI bus, as sysfs writes it.
-fn bus_of(properties: &Properties) -> String {
+fn is_fabric(link: &Properties, weight: u64) -> bool {
+    link.get("type") == Some(&XGMI) && link.get("weight") == Some(&weight)
+}
+
+/// The address on the PCI bus, as sysfs writes it. A partition has its own number in place of the function.
+fn bus_of(properties: &Properties, is_partition: bool) -> String {
     let is = |property: &str| properties.get(property).copied().unwrap_or(0);
     let (domain, place) = (is("domain"), is("location_id"));
-    format!("{domain:04x}:{:02x}:{:02x}.{}", place >> 8 & 0xff, place >> 3 & 0x1f, place & 7)
+    let function = if is_partition { 0 } else { place & 7 };
+    format!("{domain:04x}:{:02x}:{:02x}.{function}", place >> 8 & 0xff, place >> 3 & 0x1f)
 }
 
 /// What RCCL reaches on one link of the fabric, by generation.

@@ -74,3 +74,27 @@ fn a_gpu_without_a_number_is_known_by_its_place() {
     let small = lay(&device(1, 5_710, 2_816, 512 << 20));
     assert!(AmdBackend::open(small.path(), "n1", 7).is_none());
 }
+
+/// The first GPU in two partitions, as recorded machines have them.
+#[test]
+fn a_partition_is_where_its_gpu_is() {
+    let at = "sys/class/kfd/kfd/topology/nodes";
+    let inside = |to: u32| format!("type 11\\nnode_to {to}\\nweight 13\\nmax_bandwidth 819200");
+    let root = lay(&format!(
+        "{TREE}{at}/2/io_links/2/properties = {}\n{at}/4/io_links/0/properties = {}\n\
+         {at}/4/properties = simd_count 152\\ndevice_id 1\\nlocation_id 1281\n\
+         {at}/4/mem_banks/0/properties = heap_type 1\\nsize_in_bytes 25769803776\n",
+        inside(4),
+        inside(2)
+    ));
+    std::fs::write(root.path().join("sys/bus/pci/devices/0000:05:00.0/gpu_busy_percent"), "87\n").unwrap();
+    let amd = open(root.path());
+    let gpu = amd.inventory().unwrap().gpus.remove(2);
+    assert_eq!((gpu.bus_id.as_str(), gpu.numa_node, gpu.gpu_type.as_str()), ("0000:05:00.0", Some(0), "gfx-0001"));
+    let topology = amd.topology().unwrap();
+    assert_eq!(
+        (&topology.nvlinks[2], topology.pcie_mbps[2], topology.domains),
+        (&vec![16, 0, 0], 48_000, vec![0, 1, 0])
+    );
+    assert!(amd.vitals().unwrap().iter().all(|gpu| gpu.vitals.load == Load::default()), "it is that of the whole GPU");
+}
