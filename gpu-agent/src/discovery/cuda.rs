@@ -1,10 +1,12 @@
 //! A test of GPUs by what CUDA's driver library (`libcuda.so.1`) can do without a toolkit: each GPU keeps what is written to its
-//! memory, and data comes whole around the ring of all of them, which is the way of an all-reduce.
+//! memory, data comes whole from each to the next, and an all-reduce around that ring gives the right sums.
 //!
 //! It runs in a process of its own, since a sick GPU can hang or crash it, and since a process that used CUDA keeps memory on
 //! each GPU. `ares gpu test` runs it by hand.
 
-use std::ffi::{OsString, c_char, c_int, c_uint, c_void};
+mod all_reduce;
+
+use std::ffi::{OsStr, OsString, c_char, c_int, c_uint, c_void};
 use std::io::Read;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -23,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// Bytes that are written and read on each GPU; a quarter of what is free, if that is less.
 const MOST_BYTES: usize = 256 << 20;
 const LEAST_BYTES: usize = 1 << 20;
-/// Bytes that go around the ring.
+/// The most bytes that go from one GPU to the next.
 const RING_BYTES: usize = 64 << 20;
 const PATTERNS: [u32; 2] = [0x5555_5555, 0xaaaa_aaaa];
 /// CUDA's answer if the memory is taken: the GPU is in use, and not sick.
@@ -31,6 +33,22 @@ const OUT_OF_MEMORY: c_int = 2;
 
 type Device = c_int;
 type Context = *mut c_void;
+/// A module, a kernel or a stream.
+type Handle = *mut c_void;
+/// Takes a kernel; blocks and threads, each in three dimensions; shared memory; a stream; arguments; and options.
+type Launch = unsafe extern "C" fn(
+    Handle,
+    c_uint,
+    c_uint,
+    c_uint,
+    c_uint,
+    c_uint,
+    c_uint,
+    c_uint,
+    Handle,
+    *mut *mut c_void,
+    *mut *mut c_void,
+) -> c_int;
 /// An address on a GPU.
 type Address = u64;
 
@@ -79,7 +97,7 @@ pub fn main(gpus: &str) -> i32 {
     // SAFETY: this process has one thread.
     unsafe { std::env::set_var(VISIBLE, gpus) };
     let gpus: Vec<String> = gpus.split(',').map(str::to_owned).collect();
-    match test(&gpus) {
+    match test(LIBRARY.as_ref(), &gpus) {
         Ok(faults) => {
             faults.iter().for_each(|(gpu, why)| println!("{gpu}: {why}"));
             0
@@ -92,9 +110,9 @@ pub fn main(gpus: &str) -> i32 {
 }
 
 /// `gpus`: those that CUDA was told to use, in its order.
-fn test(gpus: &[String]) -> Result<Vec<Failed>, String> {
+fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<Failed>, String> {
     // SAFETY: loading NVIDIA's library runs its own initialisation alone.
-    let library = unsafe { Library::new(LIBRARY) }.map_err(|error| format!("no CUDA driver library: {error}"))?;
+    let library = unsafe { Library::new(library) }.map_err(|error| format!("no CUDA driver library: {error}"))?;
     // It has threads of its own by now, so it stays until the process ends.
     let library: &'static Library = Box::leak(Box::new(library));
     let cuda = Cuda::of(library).map_err(|error| format!("an old CUDA driver library: {error}"))?;
@@ -115,11 +133,15 @@ fn test(gpus: &[String]) -> Result<Vec<Failed>, String> {
             Err(Trouble::Fault(why)) => faults.push((gpu.clone(), why)),
         }
     }
+    let without_ways = faults.len();
     for (at, (gpu, to)) in sound.iter().enumerate().filter(|_| sound.len() > 1) {
         let (other, from) = &sound[(at + sound.len() - 1) % sound.len()];
         if let Err(Trouble::Fault(why)) = cuda.try_way(from, to) {
             faults.push(((*gpu).clone(), format!("data from {other} did not come whole: {why}")));
         }
+    }
+    if sound.len() > 1 && faults.len() == without_ways {
+        faults.extend(all_reduce::run(&cuda, &sound));
     }
     Ok(faults)
 }
@@ -157,6 +179,9 @@ struct Cuda<'a> {
     read: Symbol<'a, unsafe extern "C" fn(*mut c_void, Address, usize) -> c_int>,
     pass: Symbol<'a, unsafe extern "C" fn(Address, Context, Address, Context, usize) -> c_int>,
     wait: Symbol<'a, unsafe extern "C" fn() -> c_int>,
+    load: Symbol<'a, unsafe extern "C" fn(*mut Handle, *const c_void) -> c_int>,
+    kernel: Symbol<'a, unsafe extern "C" fn(*mut Handle, Handle, *const c_char) -> c_int>,
+    launch: Symbol<'a, Launch>,
     explain: Symbol<'a, unsafe extern "C" fn(c_int, *mut *const c_char) -> c_int>,
 }
 
@@ -177,6 +202,9 @@ impl<'a> Cuda<'a> {
                 read: library.get(b"cuMemcpyDtoH_v2\0")?,
                 pass: library.get(b"cuMemcpyPeer\0")?,
                 wait: library.get(b"cuCtxSynchronize\0")?,
+                load: library.get(b"cuModuleLoadData\0")?,
+                kernel: library.get(b"cuModuleGetFunction\0")?,
+                launch: library.get(b"cuLaunchKernel\0")?,
                 explain: library.get(b"cuGetErrorString\0")?,
             })
         }
@@ -221,13 +249,18 @@ impl<'a> Cuda<'a> {
         Ok(Buffer { cuda: self, at, bytes })
     }
 
-    /// Writes patterns into much of the GPU's free memory, and reads them back.
-    fn try_memory(&self, opened: &Opened) -> Result<(), Trouble> {
-        self.enter(opened)?;
+    /// How many bytes a test takes of the GPU that was entered.
+    fn room(&self) -> Result<usize, Trouble> {
         let (mut free, mut total) = (0, 0);
         // SAFETY: the call writes two sizes.
         self.tried(unsafe { (self.free_memory)(&mut free, &mut total) })?;
-        let buffer = self.allocate((free / 4).clamp(LEAST_BYTES, MOST_BYTES) & !0xfff)?;
+        Ok((free / 4).clamp(LEAST_BYTES, MOST_BYTES) & !0xfff)
+    }
+
+    /// Writes patterns into much of the GPU's free memory, and reads them back.
+    fn try_memory(&self, opened: &Opened) -> Result<(), Trouble> {
+        self.enter(opened)?;
+        let buffer = self.allocate(self.room()?)?;
         PATTERNS.iter().try_for_each(|pattern| {
             buffer.fill(*pattern)?;
             buffer.holds(*pattern)
@@ -238,13 +271,14 @@ impl<'a> Cuda<'a> {
     fn try_way(&self, from: &Opened, to: &Opened) -> Result<(), Trouble> {
         let [sent, old] = PATTERNS;
         self.enter(from)?;
-        let source = self.allocate(RING_BYTES)?;
+        let bytes = self.room()?.min(RING_BYTES);
+        let source = self.allocate(bytes)?;
         source.fill(sent)?;
         self.enter(to)?;
-        let target = self.allocate(RING_BYTES)?;
+        let target = self.allocate(bytes)?;
         target.fill(old)?;
         // SAFETY: both buffers have this size, each in its context.
-        self.tried(unsafe { (self.pass)(target.at, to.context, source.at, from.context, RING_BYTES) })?;
+        self.tried(unsafe { (self.pass)(target.at, to.context, source.at, from.context, bytes) })?;
         target.holds(sent)
     }
 }
@@ -295,9 +329,41 @@ mod tests {
         }
     }
 
+    /// The faults of so many GPUs, with a library that stands in for CUDA's and has four.
+    fn with_stand_in(gpus: usize, faults: &[&str]) -> Vec<String> {
+        let dir = tempfile::tempdir().unwrap();
+        let library = dir.path().join(LIBRARY);
+        let mut cc = Command::new("cc");
+        cc.args(["-shared", "-fPIC", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/libcuda.c"), "-o"])
+            .arg(&library);
+        assert!(cc.args(faults.iter().map(|fault| format!("-D{fault}"))).status().unwrap().success());
+        let gpus: Vec<String> = (0..gpus).map(|gpu| format!("GPU-{gpu}")).collect();
+        let faults = test(library.as_os_str(), &gpus).unwrap();
+        faults.into_iter().map(|(gpu, why)| format!("{gpu}: {why}")).collect()
+    }
+
+    #[test]
+    fn sound_gpus_pass_in_a_ring_of_any_size() {
+        for gpus in 1..=4 {
+            assert_eq!(with_stand_in(gpus, &[]), [""; 0], "{gpus} GPUs");
+        }
+        assert_eq!(with_stand_in(5, &[]), ["GPU-4: CUDA does not see it"]);
+        assert_eq!(with_stand_in(2, &["NO_COMPILER=1"]), [""; 0], "that is no fault of a GPU");
+    }
+
+    #[test]
+    fn a_fault_is_told_of_its_own_gpu_alone() {
+        let memory = "GPU-1: 1 of 262144 words were read back changed";
+        let link = "GPU-0: data from GPU-3 did not come whole: 1 of 262144 words were read back changed";
+        let sum = "GPU-2: an all-reduce went wrong on it: 1 of 65536 words were read back changed";
+        assert_eq!(with_stand_in(4, &["BAD_LINK=0"]), [link]);
+        assert_eq!(with_stand_in(4, &["BAD_SUM=2"]), [sum]);
+        assert_eq!(with_stand_in(4, &["BAD_MEMORY=1", "BAD_SUM=2"]), [memory, sum]);
+    }
+
     #[test]
     fn without_cuda_there_is_no_test() {
-        match test(&["GPU-none".to_owned()]) {
+        match test(LIBRARY.as_ref(), &["GPU-none".to_owned()]) {
             Err(why) => assert!(why.contains("CUDA"), "{why}"),
             Ok(faults) => eprintln!("SKIPPED: CUDA is here, and says {faults:?}"),
         }
