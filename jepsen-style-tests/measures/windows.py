@@ -1,5 +1,5 @@
 """What scrapes and open pages of the dashboard cost."""
-import http.client, json, statistics, subprocess, sys, threading, time
+import heapq, json, selectors, socket, statistics, subprocess, sys, time
 
 from .cluster import Cluster, cpu_s, example, say
 
@@ -8,29 +8,56 @@ PAGES, PACE = 100, 2
 
 
 class Reader:
-    """Asks for one address again and again on one connection, as Prometheus and the dashboard's script do."""
+    """Asks for one address again and again on one connection, as Prometheus and the dashboard's script do. Without http.client, which
+    takes as much of the shared cores for a request as the replica does."""
 
     def __init__(self, address, path):
-        self.connection, self.path, self.headers = http.client.HTTPConnection(address, timeout=30), path, {"Accept-Encoding": "gzip"}
+        host, port = address.rsplit(":", 1)
+        self.socket = socket.create_connection((host, int(port)), timeout=30)
+        self.answers, self.path, self.tag = self.socket.makefile("rb"), path, b""
+        self.request = f"GET {path} HTTP/1.1\r\nHost: {address}\r\nAccept-Encoding: gzip\r\n".encode()
+
+    def send(self):
+        self.socket.sendall(self.request + (b"If-None-Match: %s\r\n" % self.tag if self.tag else b"") + b"\r\n")
+
+    def receive(self):
+        """Returns the status and the body."""
+        status, headers = int(self.answers.readline().split()[1]), {}
+        while line := self.answers.readline().strip():
+            name, value = line.split(b": ", 1)
+            headers[name.lower()] = value
+        body = self.answers.read(int(headers.get(b"content-length", 0))) if status != 304 else b""
+        while b"transfer-encoding" in headers and (chunk := self.answers.read(int(self.answers.readline(), 16) + 2)[:-2]):
+            body += chunk
+        if status not in (200, 304, 429):
+            sys.exit(f"{self.path}: {status} {body[:300]}")
+        self.tag = headers.get(b"etag", self.tag)
+        return status, body
 
     def ask(self):
         """Returns the status, the body and the milliseconds."""
         began = time.monotonic()
-        self.connection.request("GET", self.path, headers=self.headers)
-        answer = self.connection.getresponse()
-        body = answer.read()
-        if answer.status not in (200, 304, 429):
-            sys.exit(f"{self.path}: {answer.status} {body[:300]}")
-        if answer.getheader("ETag"):
-            self.headers["If-None-Match"] = answer.getheader("ETag")
-        return answer.status, body, round((time.monotonic() - began) * 1000, 1)
+        self.send()
+        return *self.receive(), round((time.monotonic() - began) * 1000, 1)
 
 
-def read_on(reader, after, pace, stop, statuses):
-    due = time.monotonic() + after
-    while not stop.wait(max(0, due - time.monotonic())):
-        statuses.append(reader.ask()[0])
-        due += pace
+def read_on(readers, goes_on):
+    """Each reader asks at its pace, unless it still waits for an answer. Returns the statuses."""
+    began, statuses = time.monotonic(), []
+    due = [(began + after, at) for at, (_, after, _) in enumerate(readers)]
+    heapq.heapify(due)
+    with selectors.DefaultSelector() as waiting:
+        while (asks := goes_on()) or waiting.get_map():
+            pause = due[0][0] - time.monotonic() if asks and due else 0.05
+            if pause <= 0:
+                time_due, at = heapq.heappop(due)
+                readers[at][0].send()
+                waiting.register(readers[at][0].socket, selectors.EVENT_READ, (time_due, at))
+            for key, _ in waiting.select(max(pause, 0)):
+                time_due, at = waiting.unregister(key.fileobj).data
+                statuses.append(readers[at][0].receive()[0])
+                heapq.heappush(due, (time_due + readers[at][2], at))
+    return statuses
 
 
 def beside_readers(cluster, options):
@@ -43,14 +70,9 @@ def beside_readers(cluster, options):
         reader.ask()
 
     def turn(readers):
-        stop, statuses = threading.Event(), []
-        threads = [threading.Thread(target=read_on, args=(*reader, stop, statuses), daemon=True) for reader in readers]
-        for thread in threads:
-            thread.start()
-        out, _ = cluster.bench("submit", "--clients", "64", "--seconds", str(options.seconds), "--no-check").communicate()
-        stop.set()
-        for thread in threads:
-            thread.join()
+        load = cluster.bench("submit", "--clients", "64", "--seconds", str(options.seconds), "--no-check")
+        statuses = read_on(readers, lambda: load.poll() is None)
+        out, _ = load.communicate()
         report = json.loads(out)
         if report["errors"] or len(statuses) < len(readers) * options.seconds / PACE / 2:
             sys.exit(f"the turn shows nothing: {len(statuses)} answers to readers, {report}")
