@@ -3,7 +3,7 @@
 //! and `apply` do.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use statemachine::account::Amounts;
 use statemachine::borrowed::Borrowed;
