@@ -99,6 +99,11 @@ pub fn without(range: v1::IndexRange, cancelled: &[v1::IndexRange]) -> Vec<v1::I
     left
 }
 
+/// The same of several ranges.
+pub fn all_without(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
+    ranges.iter().flat_map(|range| without(*range, others)).collect()
+}
+
 pub fn nth_of(ranges: &[v1::IndexRange], index: u32) -> Option<u32> {
     let mut before = 0;
     for range in ranges {
@@ -156,12 +161,20 @@ pub fn label(job: &v1::Job) -> String {
 pub fn unstarted(job: &v1::Job) -> Vec<v1::IndexRange> {
     let array = job.spec.as_ref().and_then(|spec| spec.array.as_ref());
     let (Some(array), Some(progress)) = (array, &job.array) else { return Vec::new() };
+    if progress.left > 0 && !job.unstarted_indexes.is_empty() {
+        return job.unstarted_indexes.clone();
+    }
     let mut left = Vec::new();
     for range in array.ranges.iter().filter(|range| progress.left > 0 && range.last >= progress.next_index) {
         let first = range.first.max(progress.next_index);
         left.extend(without(v1::IndexRange { first, last: range.last }, &job.cancelled_indexes));
     }
     left
+}
+
+/// The indexes of an array that have not started, and are not held one by one.
+pub fn unheld(job: &v1::Job) -> Vec<v1::IndexRange> {
+    all_without(&unstarted(job), &job.held_indexes)
 }
 
 /// `100 tasks: 88 not started, 4 under way, 7 succeeded, 1 failed`.

@@ -96,6 +96,16 @@ pub fn numbered(devices: &HashMap<String, u32>) -> Vec<String> {
     devices
 }
 
+/// A job that another waits for, as `--after` takes it: `afterok:17`, `after:17+10` with minutes, `after:17+90s`.
+pub fn parent(after: &proto::v1::After) -> String {
+    let delay = match after.delay_ms {
+        0 => String::new(),
+        ms if ms.is_multiple_of(60_000) => format!("+{}", ms / 60_000),
+        ms => format!("+{}", spelled(ms)),
+    };
+    format!("{}:{}{delay}", after.kind, after.job_id)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

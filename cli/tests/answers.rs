@@ -265,11 +265,8 @@ fn words(cluster: &Cluster) {
     cluster.ares(&["cancel", &ended]).refused(5, &[&format!("ares show {ended} says how it ended")]);
     cluster.ares(&["requeue", &ended]).refused(5, &[&format!("ares resubmit {ended} runs it again")]);
     let array = cluster.submit(&["--array", "0-3", "--hold"], "true");
-    let all = format!("ares requeue {array} does it for all tasks of the array");
     cluster.ares(&["why", &format!("{array}_2")]).ok().shows(&[&format!("Job {array} waits: HELD.")]);
-    cluster.ares(&["requeue", &format!("{array}_2")]).refused(5, &["has not started", &all]);
-    let both = cluster.ares(&["requeue", &format!("{array}_2"), &format!("{array}_3")]).code(5);
-    both.says(&[&format!("the same holds for 1 task more of array {array}.")]);
+    cluster.ares(&["requeue", &format!("{array}_2-3")]).ok().says(&["have not started, and keep their places"]);
     cluster.ares(&["cancel", &array]).ok();
 
     let sweep = cluster.submit(&["--array", "0-7", "--retries", "0"], "case $ARES_TASK_INDEX in 1|4|5) exit 3; esac");

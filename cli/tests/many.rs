@@ -7,6 +7,7 @@ fn many_jobs_are_handled_by_few_commands() {
     let cluster = Cluster::with_machines();
     chosen_and_cancelled(&cluster);
     tasks_that_have_not_started(&cluster);
+    held_beside_others(&cluster);
     run_again(&cluster);
     another_place(&cluster);
     waited_for(&cluster);
@@ -53,10 +54,49 @@ fn tasks_that_have_not_started(cluster: &Cluster) {
     let array = cluster.submit(&["--array", "0-9", "--hold"], "true");
     cluster.ares(&["cancel", &format!("{array}_2-3"), "--me"]).ok().says(&["1 job is being cancelled."]);
     cluster.ares(&["queue"]).ok().shows(&[&format!("{array}_[0-1,4-9]")]);
-    let all = format!("ares hold {array} does it for all");
-    cluster.ares(&["hold", &format!("{array}_4-5")]).refused(5, &["tasks 4-5 of array", &all]);
-    cluster.ares(&["release", &format!("{array}_0-9")]).ok();
+    let of = |indexes: &str| format!("{array}_{indexes}");
+    let instead = format!("ares cancel {0}, then ares resubmit {0}", of("4-5"));
+    cluster.ares(&["update", &of("4-5"), "-t", "1h"]).refused(5, &["tasks 4-5 of array", &instead]);
+    let behind = cluster.submit(&["--after", &format!("after:{}", of("5"))], "true");
+    let later = cluster.submit(&["--after", &format!("after:{}+10", of("0"))], "true");
+    cluster.ares(&["release", &of("0-1,6-9")]).ok().says(&[&format!("Tasks {} may start.", of("0-1,6-9"))]);
+    cluster.ares(&["wait", &of("0-1"), &of("6-9")]).ok();
+    cluster.ares(&["queue"]).ok().shows(&[&of("[4-5]"), "on hold until it is released", "waits for the start of job"]);
+    cluster.ares(&["why", &later]).ok().shows(&["BEGIN_TIME"]);
+    cluster.ares(&["cancel", &later]).ok();
+    assert_eq!(cluster.json(&["show", &array])["array"]["held"], serde_json::json!([[4, 5]]));
+    cluster.ares(&["release", &of("5")]).ok();
+    cluster.ares(&["wait", &of("5"), &behind]).ok();
+    cluster.ares(&["why", &of("4")]).ok().shows(&["HELD"]);
+    cluster.ares(&["release", &array]).ok();
     cluster.ares(&["wait", &format!("{array}_0-1"), &format!("{array}_4-9")]).ok();
+    cluster.ares(&["wait", &array]).code(130);
+}
+
+/// The limit of an array changes while some of its tasks run, some wait and some are held.
+fn held_beside_others(cluster: &Cluster) {
+    let array = cluster.submit(&["--array", "0-9%1"], "sleep 300");
+    let of = |indexes: &str| format!("{array}_{indexes}");
+    let under_way = |tasks: u32| {
+        cluster.until("tasks start", |cluster| cluster.json(&["show", &array])["array"]["under_way"] == tasks);
+    };
+    under_way(1);
+    assert_eq!(cluster.json(&["hold", &of("[1-3]")])["held_tasks"][0], of("1-3"));
+    cluster.ares(&["update", &array, "--array-limit", "2"]).ok().says(&["runs at most 2 tasks at a time now."]);
+    under_way(2);
+    cluster.ares(&["update", &array, "--array-limit", "1"]).ok().says(&["the 2 that have started go on"]);
+    cluster.ares(&["queue"]).ok().shows(&[&of("[1-3,5-9%1]"), &of("4 "), "held: 1-3; the others: 2 of its tasks"]);
+    cluster.ares(&["show", &array]).ok().shows(&["Held       1-3"]);
+    cluster.ares(&["why", &array]).ok().shows(&["ARRAY_LIMIT", "has 3 on hold"]);
+    assert_eq!(
+        [2, 5].map(|index| cluster.json(&["why", &of(&index.to_string())])["code"].clone()),
+        ["HELD", "ARRAY_LIMIT"]
+    );
+    cluster
+        .ares(&["update", &of("0"), "--array-limit", "3"])
+        .refused(2, &[&format!("ares update {array} --array-limit")]);
+    cluster.ares(&["update", &array, "--array-limit", "0"]).misused(&["none lifts the limit"]);
+    cluster.ares(&["cancel", &array]).ok();
     cluster.ares(&["wait", &array]).code(130);
 }
 

@@ -143,6 +143,7 @@ fn clients_get_the_answers_that_they_rely_on() {
     let mut site = Site::new();
     submissions(&site);
     arrays(&site);
+    steered_tasks(&site);
     whole_machines(&site);
     accounts(&site);
     without_a_cluster(&mut site);
@@ -231,4 +232,26 @@ fn without_a_cluster(site: &mut Site) {
         command.env("ARES_TIMEOUT", "1");
         run(command).code(1).says(&[&format!("{begin}{WORDS}")]);
     }
+}
+
+/// Tasks are held one by one, the limit of their array changes, and a job waits for a start.
+fn steered_tasks(site: &Site) {
+    let array = site.batch(&["--array=0-5%1", "--hold", "--wrap=sleep 300"]);
+    let of = |indexes: &str| format!("{array}_{indexes}");
+    let behind = site.batch(&[&format!("--dependency=after:{array}+5"), "--wrap=true"]);
+    assert_eq!(site.out(&["squeue", "-h", "-j", &behind, "-o", "%r %E"]), format!("Dependency after:{array}+5"));
+    let until_listed = |wanted: &[(&str, &str)]| {
+        let listed = || site.out(&["squeue", "-h", "-j", &array, "-o", "%i %t %r"]);
+        let has = |rows: String| wanted.iter().all(|(tasks, what)| rows.contains(&format!("{} {what}", of(tasks))));
+        site.cluster.until(&format!("squeue lists {wanted:?}"), |_| has(listed()));
+    };
+    site.out(&["scontrol", "release", &of("[1-5]")]);
+    site.out(&["scontrol", "hold", &of("5")]);
+    until_listed(&[("1", "R"), ("[2-4%1]", "PD JobArrayTaskLimit"), ("[0,5%1]", "PD JobHeldUser")]);
+    site.out(&["scontrol", "update", &format!("JobId={array}"), "ArrayTaskThrottle=2"]);
+    site.out(&["scontrol", "requeuehold", &of("[1,3]")]);
+    until_listed(&[("1", "PD JobHeldUser"), ("2", "R"), ("[0,3,5%2]", "PD JobHeldUser")]);
+    site.out(&["scancel", &behind, &array]);
+    site.cluster.ares(&["wait", &array]).code(130);
+    assert!(site.recorded(&array, "jobid,state").contains(&format!("{}|CANCELLED", of("[0,3-5]"))));
 }

@@ -371,6 +371,8 @@ calls! {
     leader_call submit_job(v1::jobs_client::JobsClient<Transport>, v1::SubmitJobRequest) -> v1::SubmitJobReply;
     leader_call submit_jobs(v1::jobs_client::JobsClient<Transport>, v1::SubmitJobsRequest) -> v1::SubmitJobsReply;
     leader_call cancel_job(v1::jobs_client::JobsClient<Transport>, v1::CancelJobRequest) -> v1::CancelJobReply;
+    leader_call hold_tasks(v1::jobs_client::JobsClient<Transport>, v1::SteerTasksRequest) -> v1::SteerJobReply;
+    leader_call release_tasks(v1::jobs_client::JobsClient<Transport>, v1::SteerTasksRequest) -> v1::SteerJobReply;
     leader_call cancel_tasks(v1::jobs_client::JobsClient<Transport>, v1::CancelTasksRequest) -> v1::CancelTasksReply;
     leader_call hold_job(v1::jobs_client::JobsClient<Transport>, v1::SteerJobRequest) -> v1::SteerJobReply;
     leader_call release_job(v1::jobs_client::JobsClient<Transport>, v1::SteerJobRequest) -> v1::SteerJobReply;

@@ -115,6 +115,8 @@ impl Rpc {
             | Rpc::JobsCancelTasks
             | Rpc::JobsHoldJob
             | Rpc::JobsReleaseJob
+            | Rpc::JobsHoldTasks
+            | Rpc::JobsReleaseTasks
             | Rpc::JobsRequeueJob
             | Rpc::JobsUpdateJob => (Owner, Nothing),
             // Served on the agent's own port.

@@ -80,7 +80,7 @@ impl<'a> Earlier<'a> {
         let tasks = |(id, first): (JobId, &Job)| {
             let array = first.array().filter(|_| is_wholly_before(state, (id, first), of));
             let placed = || self.starting.iter().filter(|(other, _)| *other == id).count();
-            array.map_or(1, |(array, progress)| (progress.left(array) as usize).saturating_sub(placed()))
+            array.map_or(1, |(array, progress)| (progress.unheld(array) as usize).saturating_sub(placed()))
         };
         waiting.into_iter().map(tasks).sum::<usize>() + self.starting.len()
     }
@@ -127,7 +127,7 @@ impl<'a> Earlier<'a> {
         };
         let young: Vec<(JobId, &Job)> = self.waiting.iter().copied().filter(is_young).collect();
         let others = match young.iter().find(|(_, first)| first.array().is_some()).or(young.first()) {
-            Some((id, first)) => match first.array().map_or(0, |(array, progress)| progress.left(array)) {
+            Some((id, first)) => match first.array().map_or(0, |(array, progress)| progress.unheld(array)) {
                 0 | 1 => format!("jobs that have not go first: job {id}"),
                 left => format!("jobs that have not go first: job {id} with its {left} tasks"),
             },

@@ -171,6 +171,9 @@ fn of_array(state: &State, job: &Job) -> Option<Reason> {
         return Some(Reason::Held { holds, ends_in_ms: None });
     }
     let (array, progress) = job.array()?;
+    if progress.has_only_held(array) {
+        return Some(Reason::held_by_user());
+    }
     if let Some(first) = job.peers().next().filter(|_| progress.waits_for_peers()) {
         let parents = u32::try_from(job.peers().count()).unwrap_or(u32::MAX);
         return Some(Reason::Dependency { first: (AfterKind::Corr, first), parents });
@@ -192,6 +195,6 @@ pub fn held(state: &State, job: &Job) -> Reason {
         let more = u32::try_from(parents.count()).unwrap_or(u32::MAX);
         return Reason::Dependency { first: (first.kind, first.job), parents: more.saturating_add(1) };
     }
-    let in_ms = job.spec.begin_wall_ms().saturating_sub(state.meta.wall_ms);
+    let in_ms = job.not_before_wall_ms().saturating_sub(state.meta.wall_ms);
     Reason::BeginTime { in_ms: u64::try_from(in_ms).unwrap_or(0) }
 }

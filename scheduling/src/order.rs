@@ -456,7 +456,7 @@ pub(crate) fn waiting_task(state: &State, key: TaskKey) -> Option<(&Job, Option<
     let job = &state.jobs.get(&key.job)?.value;
     let task = state.tasks.get(&key).map(|task| &task.value);
     let pending = task.is_none_or(|task| task.phase == Phase::Pending);
-    let has_begun = job.array().is_some_and(|(array, progress)| progress.left(array) == 0);
+    let has_begun = job.array().is_some_and(|(array, progress)| progress.unheld(array) == 0);
     let may_start = pending && !has_begun && !state.is_barred(job) && job.ended.is_none();
     may_start.then_some((job, task))
 }

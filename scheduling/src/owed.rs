@@ -84,7 +84,7 @@ impl<'a> Owed<'a> {
         let (mut work, mut wants) = if jobs.len() > LOOKS { (MANY, u32::MAX) } else { (0, 0) };
         for id in jobs {
             let Some(job) = state.jobs.get(&id).map(|job| &job.value) else { continue };
-            let (of_task, tasks) = (gpu_ms(job), job.array().map_or(1, |(array, progress)| progress.left(array)));
+            let (of_task, tasks) = (gpu_ms(job), job.array().map_or(1, |(array, progress)| progress.unheld(array)));
             self.jobs.insert(id, (guaranteed, of_task, job.spec.shape.gpus()));
             wants = wants.saturating_add(job.spec.shape.gpus().saturating_mul(tasks));
             work = work.saturating_add(of_task * u128::from(tasks));

@@ -263,7 +263,11 @@ pub const CODES: &[(&str, &str, &str)] = &[
     ),
     ("QUOTA", "its tenant, or one above it, uses all that it may", "wait, ask for less, or have the limit raised"),
     ("LICENSES_BUSY", "too few of a license are free, or these go to a job before it", "wait, or ask for fewer"),
-    ("DEPENDENCY", "jobs that it was told to wait for have not ended", "wait, or ask why they do: ares why"),
+    (
+        "DEPENDENCY",
+        "jobs that it was told to wait for have not ended, or not started",
+        "wait, or ask why they do: ares why",
+    ),
     ("BEGIN_TIME", "it was told to start later", "wait"),
     ("BACKOFF", "it failed, and the wait before its next attempt is not over", "wait, or ares requeue"),
     (
@@ -381,6 +385,11 @@ impl Reason {
             Reason::ArrayLimit { .. } => "ARRAY_LIMIT",
             Reason::Soon => "SOON",
         }
+    }
+
+    /// Of tasks of an array that are held one by one.
+    pub fn held_by_user() -> Self {
+        Reason::Held { holds: Holds { user: true, ..Holds::default() }, ends_in_ms: None }
     }
 
     /// What a person can do about it.

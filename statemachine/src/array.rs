@@ -1,5 +1,5 @@
 //! Arrays: one job that stands for many tasks with the same spec and body, and starts them in the order of their
-//! indexes.
+//! indexes. `unbegun` knows which is next.
 //!
 //! A task that has not started is only a number. At its first grant it becomes a job, whose id was reserved at the
 //! submission: the n-th task of array 17 is job 17 + 1 + n. From then on it is retried, preempted, cancelled and kept
@@ -22,7 +22,7 @@ impl Progress {
     /// Tasks that may start now, beside those that have begun.
     pub fn room(&self, array: &Array, settings: &Settings) -> u32 {
         let freed = self.paced.map_or(u32::MAX, |paced| self.waiting_below(paced.freed));
-        array.most_open(settings).saturating_sub(self.open).min(self.left(array)).min(freed)
+        array.most_open(settings).saturating_sub(self.open).min(self.unheld(array)).min(freed)
     }
 
     pub(crate) fn count(&mut self, outcome: TaskOutcome, tasks: u32) {
@@ -67,7 +67,7 @@ impl Array {
 
 impl Job {
     /// Number of ids after the job's own that belong to its tasks.
-    fn ids_of_tasks(&self) -> u64 {
+    pub(crate) fn ids_of_tasks(&self) -> u64 {
         self.array().map_or(0, |(array, _)| u64::from(array.tasks()))
     }
 }
@@ -128,7 +128,30 @@ impl State {
         let (array, progress) = self.jobs.get(&array_id)?.value.array()?;
         let nth = u32::try_from(id.0.checked_sub(array_id.0.saturating_add(1))?).ok()?;
         let index = array.index_of(nth)?;
-        (nth >= progress.begun || progress.is_cancelled(nth)).then_some((array_id, index))
+        progress.is_unbegun(nth).then_some((array_id, index))
+    }
+
+    /// For such an id: the progress of the array, and the task's number.
+    fn among_unbegun(&self, id: JobId) -> Option<(&Progress, u32)> {
+        let (array, index) = self.unbegun_task(id)?;
+        let (array, progress) = self.jobs.get(&array)?.value.array()?;
+        Some((progress, array.nth_of(index)?))
+    }
+
+    /// Whether the id was set aside for the task of an array that was cancelled before it began.
+    pub fn is_cancelled_unbegun(&self, id: JobId) -> bool {
+        self.among_unbegun(id).is_some_and(|(progress, number)| progress.is_cancelled(number))
+    }
+
+    /// Whether it was set aside for one that is held by itself.
+    pub fn is_held_unbegun(&self, id: JobId) -> bool {
+        self.among_unbegun(id).is_some_and(|(progress, number)| progress.is_held(number))
+    }
+
+    /// How the task ended for which the id was set aside, if it ended without a start.
+    pub(crate) fn end_of_unbegun(&self, id: JobId) -> Option<TaskOutcome> {
+        let (progress, number) = self.among_unbegun(id)?;
+        Some(progress.end_of(number)?.0)
     }
 
     /// The indexes of an array's tasks that ended in one of these ways. `job`: its record, which may have left memory.
@@ -142,7 +165,7 @@ impl State {
         for (number, index) in (0..).zip(array.ranges.iter().flat_map(|(first, last)| *first..=*last)) {
             let outcome = match progress.end_of(number) {
                 Some((outcome, _)) => Some(outcome),
-                None if number >= progress.begun => None,
+                None if progress.is_unbegun(number) => None,
                 None => outcome_of(id.nth_task(number)),
             };
             if outcome.is_none_or(|outcome| !wanted.contains(&outcome)) {
@@ -170,23 +193,13 @@ impl State {
             unmet: 0,
             ..array.clone()
         };
-        Some((key.job.nth_task(progress.begun), job))
+        Some((key.job.nth_task(progress.next_number()), job))
     }
 
     /// Counts the array's next task as begun, and emits the new job.
     pub(crate) fn count_begun(&mut self, ctx: &mut Ctx<'_>, array: JobId, task: JobId) {
         self.change_job(ctx, array, |state, _| {
-            state.jobs.update(&array, |job| {
-                if let Some(progress) = job.value.progress_mut() {
-                    progress.begun = progress.begun.saturating_add(1);
-                    progress.open = progress.open.saturating_add(1);
-                    progress.pass_cancelled();
-                    let begun = progress.begun;
-                    if let Some(paced) = progress.paced.as_mut().filter(|paced| paced.parents != 0) {
-                        paced.due |= paced.freed <= begun;
-                    }
-                }
-            });
+            state.jobs.update(&array, |job| job.value.progress_mut().map(Progress::begin_next));
         });
         ctx.tell(Change::JobSubmitted { job: task });
     }
@@ -200,9 +213,12 @@ impl State {
     /// Counts an ended task of the array.
     pub(crate) fn count_ended(&mut self, ctx: &mut Ctx<'_>, array: JobId, outcome: TaskOutcome) {
         self.change_job(ctx, array, |state, ctx| {
+            let most = state.jobs.get(&array).and_then(|job| job.value.spec.array());
+            let most = most.map_or(0, |array| array.most_open(&state.meta.settings));
             state.jobs.update(&array, |job| {
                 if let Some(progress) = job.value.progress_mut() {
                     progress.open = progress.open.saturating_sub(1);
+                    progress.surplus = progress.surplus.min(progress.open.saturating_sub(most));
                     progress.count(outcome, 1);
                 }
             });
@@ -220,6 +236,7 @@ impl State {
                 progress.count(outcome, left);
             }
         });
+        self.ripen_tasks(id);
         self.end_array(ctx, id);
         self.note_ended_peer(ctx, id);
     }

@@ -9,7 +9,7 @@ use crate::preemption::mask_of;
 use crate::record::*;
 use crate::runs::USERS;
 use crate::selector::{LACKING, NO_ACCOUNT};
-use crate::state::State;
+use crate::state::{Awaited, State};
 use crate::user_keys::{self, BYTES, KEYS, TOLD_BYTES};
 
 /// A broken invariant: always a bug, never a client's fault.
@@ -76,6 +76,9 @@ impl State {
             format!("job {id} waits for a job that is not older")
         })?;
         must(orphan, "queue_iff_pending", || format!("job {id} is on hold for an orphan that is not there"))?;
+        let mut told = job.value.spec.after().iter().enumerate().filter(|(bit, _)| job.value.unmet & (1 << bit) == 0);
+        let early = told.find(|(_, after)| after.kind.delay_ms().is_some() && !self.has_reached(Awaited::by(after)));
+        must(early.is_none(), "parents_first", || format!("job {id} has stopped waiting for the start of {early:?}"))?;
         self.check_array(id, &job.value)?;
         task.map_or(Ok(()), |task| self.check_task(id, &job.value, task))
     }
@@ -87,23 +90,23 @@ impl State {
             let sum = ended.saturating_add(progress.open).saturating_add(progress.left(array));
             must(sum == array.tasks(), "array_counts", || format!("array {id} counts {progress:?}"))?;
             if let Some(paced) = progress.paced {
-                let freed = (progress.begun..=array.tasks()).contains(&paced.freed);
+                let freed = (progress.next_number()..=array.tasks()).contains(&paced.freed);
                 must(freed || progress.rest.is_some(), "array_counts", || {
                     format!("array {id} freed {paced:?} of {progress:?}")
                 })?;
             }
-            let wrong = progress.wrong_cancelled(array);
-            must(wrong.is_none(), "array_counts", || format!("array {id} has cancelled {wrong:?} in {progress:?}"))?;
+            let wrong = progress.wrong_gaps(array);
+            must(wrong.is_none(), "array_counts", || format!("array {id} has {wrong:?} in {progress:?}"))?;
             let most = array.most_open(&self.meta.settings);
-            return must(progress.open <= most, "array_throttle", || {
-                format!("array {id} has {} tasks under way, its limit is {most}", progress.open)
+            let Progress { open, surplus, .. } = progress;
+            return must(open.saturating_sub(most) == *surplus, "array_throttle", || {
+                format!("array {id} has {open} tasks under way, its limit is {most}, and {surplus} are of a higher one")
             });
         }
         let Some(element) = job.element() else { return Ok(()) };
         let array = self.jobs.get(&element.array).and_then(|array| array.value.array());
         let nth = array.and_then(|(array, _)| array.nth_of(element.index));
-        let begun =
-            nth.zip(array).is_some_and(|(nth, (_, progress))| nth < progress.begun && !progress.is_cancelled(nth));
+        let begun = nth.zip(array).is_some_and(|(nth, (_, progress))| !progress.is_unbegun(nth));
         must(begun && nth.map(|nth| element.array.nth_task(nth)) == Some(id), "array_counts", || {
             format!("job {id} is not task {} of array {}", element.index, element.array)
         })

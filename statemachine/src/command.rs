@@ -193,6 +193,12 @@ pub enum Command {
     Traced {
         rev: Revision,
     },
+    /// Holds or releases those tasks of an array with these indexes that have not started.
+    HoldTasks {
+        array: JobId,
+        ranges: Vec<(u32, u32)>,
+        held: bool,
+    },
 }
 
 impl Command {
@@ -205,6 +211,8 @@ impl Command {
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
             Command::SetPartition { .. } | Command::Traced { .. } => 2,
+            Command::HoldTasks { .. } => 2,
+            Command::SubmitJob(submit) if submit.spec.after().iter().any(|it| it.kind.delay_ms().is_some()) => 2,
             Command::Report(report) if report.items.iter().any(|item| item.what.is_of_level_2()) => 2,
             _ => 1,
         }
@@ -284,6 +292,9 @@ pub struct UpdateJob {
     pub limit_ms: Option<u64>,
     #[serde(with = "Grown::<70>")]
     pub order: NewOrder,
+    /// For an array: its `throttle`.
+    #[serde(with = "Grown::<88>")]
+    pub array_limit: Option<u32>,
 }
 
 /// Another place among the jobs that wait; absent fields keep their values.

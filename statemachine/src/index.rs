@@ -6,7 +6,7 @@ use crate::ctx::Ctx;
 use crate::event::{Change, QueuePlace};
 use crate::id::*;
 use crate::record::*;
-use crate::state::{Calendar, CalendarKind, Index, Kin, NameKind, QueueKey, State, Timer, TimerKind, Waiter};
+use crate::state::{Awaited, Calendar, CalendarKind, Index, Kin, NameKind, QueueKey, State, Timer, TimerKind, Waiter};
 use crate::view::{TaskView, task_view};
 
 /// A job's entries in the indexes.
@@ -32,12 +32,10 @@ struct Shown {
     task: TaskView,
     lease: Option<(Token, LeasePhase, Option<VerdictKind>, Option<Master>)>,
     result: bool,
-    /// Jobs that this job waits for.
-    parents: Vec<JobId>,
+    /// Starts and ends that this job waits for.
+    parents: Vec<Awaited>,
     /// Arrays whose tasks this array's tasks wait for.
     peers: Vec<JobId>,
-    /// The job has not ended.
-    live: bool,
     array: bool,
     /// Tasks of an array that have become jobs or were cancelled: the first ones.
     begun: u32,
@@ -107,9 +105,27 @@ impl State {
             }
             self.index.paced.extend(new.into_iter().map(|parent| (parent, id)));
         }
-        let ends = before.is_some_and(|shown| shown.live) && after.is_some_and(|shown| !shown.live);
-        if ends && self.index.has_dependants(id) {
-            self.index.ripe.insert(id);
+        if !self.index.dependants.is_empty() {
+            [false, true].into_iter().for_each(|is_end| self.ripen(Awaited { job: id, is_end }));
+        }
+    }
+
+    fn ripen(&mut self, parent: Awaited) {
+        if self.index.has_dependants(parent) && self.has_reached(parent) {
+            self.index.ripe.insert(parent);
+        }
+    }
+
+    /// Tasks of the array have ended without becoming jobs: marks those that have children.
+    pub(crate) fn ripen_tasks(&mut self, array: JobId) {
+        let tasks = self.jobs.get(&array).map_or(0, |job| job.value.ids_of_tasks());
+        let mut last = Awaited { job: array, is_end: true };
+        while let Some((parent, _)) = self.index.dependants.range((last, JobId(u64::MAX))..).next().copied() {
+            if parent.job.0 > array.0.saturating_add(tasks) {
+                return;
+            }
+            self.ripen(parent);
+            last = parent;
         }
     }
 
@@ -129,9 +145,8 @@ impl State {
             task: task_view(self, job, task),
             lease,
             result: task.is_some_and(|task| task.result.is_some()),
-            parents: job.waits_for().map(|after| after.job).collect(),
+            parents: job.waits_for().map(Awaited::by).collect(),
             peers: job.peers().collect(),
-            live: job.ended.is_none(),
             array: job.array().is_some(),
             begun: job.array().map_or(0, |(_, progress)| progress.begun),
         })
@@ -218,10 +233,10 @@ impl State {
             let task = self.tasks.get(&TaskKey::only(*id)).map(|task| &task.value);
             index.move_standing(Standing::default(), standing(*id, &job.value, task, &self.meta.settings));
             index.paced.extend(job.value.peers().map(|parent| (parent, *id)));
-            for parent in job.value.waits_for() {
-                index.dependants.insert((parent.job, *id));
-                if self.jobs.get(&parent.job).is_none_or(|parent| parent.value.ended.is_some()) {
-                    index.ripe.insert(parent.job);
+            for parent in job.value.waits_for().map(Awaited::by) {
+                index.dependants.insert((parent, *id));
+                if self.has_reached(parent) {
+                    index.ripe.insert(parent);
                 }
             }
         }
@@ -298,7 +313,7 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
     }
     standing.owner = Some((job.tenant, job.user));
     if job.holds.begin {
-        standing.begin = Some(Calendar { due_wall_ms: job.spec.begin_wall_ms(), what: CalendarKind::Begin(id) });
+        standing.begin = Some(Calendar { due_wall_ms: job.not_before_wall_ms(), what: CalendarKind::Begin(id) });
     }
     if job.holds.restore {
         standing.restoring = Some((restore::span_ms(job), id));
@@ -346,7 +361,7 @@ impl Index {
         self.count_licenses(token, job.spec.licenses(), begins);
     }
 
-    fn has_dependants(&self, parent: JobId) -> bool {
+    fn has_dependants(&self, parent: Awaited) -> bool {
         self.dependants.range((parent, JobId(0))..).next().is_some_and(|pair| pair.0 == parent)
     }
 

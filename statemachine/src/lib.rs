@@ -38,12 +38,14 @@ pub mod runs;
 pub mod selector;
 pub mod settings;
 pub mod sight;
+mod spans;
 pub mod state;
 pub mod storage;
 pub mod table;
 pub mod text;
 mod transition;
 mod turns;
+mod unbegun;
 pub mod user_keys;
 pub mod view;
 

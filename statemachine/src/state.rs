@@ -8,6 +8,7 @@ use crate::id::*;
 use crate::record::event::Event;
 use crate::record::runs::Runs;
 use crate::record::*;
+use crate::spec::After;
 use crate::table::Table;
 
 /// Everything that the replicas agree on. A clone is O(1), so readers, the planner and snapshots each work on their
@@ -76,9 +77,9 @@ pub struct Index {
     /// What falls due by wall time.
     pub calendar: OrdSet<Calendar>,
     /// (parent, child) for each child that waits for this parent.
-    pub dependants: OrdSet<(JobId, JobId)>,
-    /// Ended parents whose children have not been told yet.
-    pub ripe: OrdSet<JobId>,
+    pub dependants: OrdSet<(Awaited, JobId)>,
+    /// Starts and ends of parents that their children have not been told yet.
+    pub ripe: OrdSet<Awaited>,
     /// Ids of interned names, by text.
     pub names: OrdMap<(NameKind, String), u32>,
     /// Names by the day of their last use.
@@ -127,6 +128,19 @@ pub struct Index {
     pub leased: OrdSet<(SessionId, String)>,
     /// Bytes of all of clients' own keys and their values.
     pub user_bytes: u64,
+}
+
+/// The start or the end of a parent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Awaited {
+    pub job: JobId,
+    pub is_end: bool,
+}
+
+impl Awaited {
+    pub(crate) fn by(after: &After) -> Self {
+        Self { job: after.job, is_end: after.kind.delay_ms().is_none() }
+    }
 }
 
 /// Number of leases by tenant and user; a user without any has no entry.

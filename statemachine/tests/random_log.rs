@@ -110,11 +110,18 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
         Op::Cancel { pick: nth } => Command::Cancel { job: pick(&jobs, *nth)? },
         Op::Steer { pick: nth, how } => {
             let job = pick(&jobs, *nth)?;
+            let array =
+                Some(state.body_id(job)).filter(|id| state.jobs.get(id).is_some_and(|it| it.value.array().is_some()));
             match how {
+                0..=2 if array.is_some() && nth % 4 > 0 => some_held(array?, *nth, *how < 2),
+                4.. if array.is_some() && nth % 2 == 0 => {
+                    let array_limit = Some(u32::from(nth / 2 % 3));
+                    Command::UpdateJob(UpdateJob { job: array?, array_limit, ..UpdateJob::default() })
+                }
                 0 => Command::Hold { job },
                 1 | 2 => Command::Release { job },
                 // Of an array or its tasks, mostly.
-                3 if nth % 4 > 0 && state.jobs.get(&state.body_id(job))?.value.array().is_some() => {
+                3 if nth % 4 > 0 && array.is_some() => {
                     let ranges = vec![(0, u32::from(nth % 3)), (5, 5 + u32::from(nth % 8))];
                     Command::CancelTasks { array: state.body_id(job), ranges }
                 }
@@ -124,7 +131,12 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                         class: (nth % 5 == 2).then(|| "high".into()),
                         nice: (nth % 7 == 3).then_some(9),
                     };
-                    Command::UpdateJob(UpdateJob { job, limit_ms: Some(u64::from(*nth) * 1_000), order })
+                    Command::UpdateJob(UpdateJob {
+                        job,
+                        limit_ms: Some(u64::from(*nth) * 1_000),
+                        order,
+                        array_limit: None,
+                    })
                 }
                 _ => Command::Requeue { job },
             }
@@ -491,7 +503,7 @@ fn random_logs_reach_what_matters() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let (mut verdicts, mut states, mut codes) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     let (mut preempted, mut checkpoints, mut inside, mut sent_away) = (0, 0, 0, 0);
-    let (mut together, mut chosen, mut torn, mut grown, mut cancelled) = (0, 0, 0, 0, 0);
+    let (mut together, mut chosen, mut torn, mut grown, mut cancelled, mut held) = (0, 0, 0, 0, 0, 0);
     let (mut forgotten, mut acts) = ([0; 3], 0);
     let mut missing: Vec<String> = Vec::new();
     // Some of these come once in a few hundred logs, and each new kind of operation changes all that are drawn.
@@ -519,6 +531,7 @@ fn random_logs_reach_what_matters() {
         for entry in &world.log {
             for (cmd, outcome) in entry.cmds.iter().zip(again.apply(entry).expect("a known level")) {
                 preempted += usize::from(matches!((&cmd.body, &outcome), (Command::Preempt(_), Outcome::Done(_))));
+                held += usize::from(matches!((&cmd.body, &outcome), (Command::HoldTasks { .. }, Outcome::Done(_))));
                 cancelled +=
                     usize::from(matches!((&cmd.body, &outcome), (Command::CancelTasks { .. }, Outcome::Done(_))));
                 if let (Command::Plan(plan), Outcome::Done(Reply::Plan(all))) = (&cmd.body, &outcome) {
@@ -561,6 +574,7 @@ fn random_logs_reach_what_matters() {
             ("a forgotten GPU type", forgotten[0]),
             ("a forgotten tenant", forgotten[1]),
             ("a forgotten machine", forgotten[2]),
+            ("a hold of some tasks of an array", held),
             ("room made", preempted),
             ("four checkpoints", checkpoints / 4),
             ("a hundred audit records", usize::from(acts > 100)),

@@ -76,6 +76,8 @@ struct Warning {
 struct After {
     kind: String,
     job: u64,
+    #[serde(default)]
+    delay_ms: u64,
 }
 
 #[derive(Debug, Deserialize)]
@@ -93,6 +95,7 @@ impl Submission {
             ("script", !self.script.is_empty()),
             ("items", !self.items.is_empty()),
             ("nice", self.nice != 0),
+            ("after", self.after.iter().any(|after| after.kind == "after")),
             ("devices", !self.devices.is_empty()),
             ("stdout", !self.stdout.is_empty()),
             ("stderr", !self.stderr.is_empty()),
@@ -127,7 +130,11 @@ impl Submission {
             max_ms: self.retry_max_ms,
             on_exit: self.retry_on.clone(),
         };
-        let after = self.after.iter().map(|after| v1::After { kind: after.kind.clone(), job_id: after.job });
+        let after = self.after.iter().map(|after| v1::After {
+            kind: after.kind.clone(),
+            job_id: after.job,
+            delay_ms: after.delay_ms,
+        });
         Ok(v1::JobSpec {
             name: self.name.clone(),
             priority: self.priority,

@@ -277,6 +277,9 @@ fn row(job: &v1::Job, ran: Option<Ran>, silent: &Silent, long: bool) -> Row {
     }
     cells.push(match &job.result {
         Some(result) => place_and_cause(job, result),
+        None if !job.held_indexes.is_empty() && job.reason_code != "HELD" => {
+            format!("held: {}; the others: {}", array::indexes(&job.held_indexes), reason(job, now))
+        }
         None if nodes.is_empty() => reason(job, now),
         None => nodes,
     });

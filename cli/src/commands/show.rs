@@ -145,6 +145,7 @@ fn print_state(job: &v1::Job, name: &str) {
     line("State", &state);
     if let Some(progress) = &job.array {
         line("Array", &array::summary(progress));
+        line("Held", &array::all_indexes(&job.held_indexes));
     }
     line("Reason", &reason(job, jiff::Timestamp::now().as_millisecond()));
     line("Starts by", &moment(job.latest_start_unix_ms));
@@ -206,7 +207,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     line("Reserved", &reservation);
     line("Begin", &moment(begin_unix_ms));
     line("Deadline", &moment(deadline_unix_ms));
-    let after: Vec<String> = after.iter().map(|after| format!("{}:{}", after.kind, after.job_id)).collect();
+    let after: Vec<String> = after.iter().map(crate::words::parent).collect();
     line("After", &after.join(", "));
     line("Again of", &if job.again_of == 0 { String::new() } else { job.again_of.to_string() });
 }

@@ -14,7 +14,7 @@ use crate::connect::{client, runtime, user};
 use crate::exit::{Failure, Outcome};
 use crate::many;
 use crate::output::{self, Format};
-use crate::selectors::{JobRef, Jobs, Target, Tasks, UNSTARTED};
+use crate::selectors::{JobRef, Jobs, Steer, Target, Tasks, UNSTARTED};
 use crate::words::{counted, to_come};
 
 #[derive(Debug, clap::Args)]
@@ -66,6 +66,26 @@ impl Verb {
             Verb::Hold => "held",
             Verb::Release => "released",
             Verb::Requeue => "requeued",
+        }
+    }
+
+    /// `None` for a cancel.
+    fn steer(self) -> Option<Steer> {
+        match self {
+            Verb::Cancel => None,
+            Verb::Hold => Some(Steer::Hold),
+            Verb::Release => Some(Steer::Release),
+            Verb::Requeue => Some(Steer::Requeue),
+        }
+    }
+
+    /// Of tasks that are changed by their ranges.
+    fn told_of_tasks(self) -> &'static str {
+        match self {
+            Verb::Cancel => "are being cancelled",
+            Verb::Hold => "do not start until they are released",
+            Verb::Release => "may start",
+            Verb::Requeue => "have not started, and keep their places in the queue",
         }
     }
 
@@ -154,7 +174,7 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
             Format::Json | Format::Jsonl => {
                 let mut told = serde_json::json!({ verb.done(): done.jobs });
                 if !done.tasks.is_empty() {
-                    told["cancelled_tasks"] = done.tasks.into();
+                    told[format!("{}_tasks", verb.done())] = done.tasks.into();
                 }
                 output::json(&told);
             }
@@ -173,17 +193,24 @@ async fn change(client: &Client, verb: Verb, target: Target) -> Result<Done, Fai
     let mut done = Done::default();
     let jobs = match target {
         Target::Job(job) => vec![job],
-        Target::Tasks(some) if verb == Verb::Cancel => {
-            some.cancel(client).await?;
-            done.tasks.push(some.to_string());
-            Vec::new()
+        Target::Tasks(some) => {
+            let (changed, jobs) = change_tasks(client, verb, some).await?;
+            done.tasks.extend(changed.as_ref().map(Tasks::to_string));
+            jobs
         }
-        Target::Tasks(some) => some.jobs(client, verb.name()).await?,
     };
     for job in jobs {
         done.jobs.push(steer(client, verb, job).await?.0);
     }
     Ok(done)
+}
+
+/// Returns the tasks that were changed by their ranges, and the jobs that are still to change.
+async fn change_tasks(client: &Client, verb: Verb, some: Tasks) -> Result<(Option<Tasks>, Vec<JobRef>), Failure> {
+    match verb.steer() {
+        Some(how) => some.steer(client, how).await,
+        None => some.cancel(client).await.map(|()| (Some(some.clone()), Vec::new())),
+    }
 }
 
 /// Jobs that the user named one by one: each has its own message.
@@ -196,7 +223,7 @@ struct Work<'a> {
 
 impl Work<'_> {
     async fn each(&mut self, targets: Vec<Target>) {
-        // All tasks of an array that have not started are refused for the same reason, so one message counts them.
+        // Below level 2 all unstarted tasks of an array are refused for the same reason, so one message counts them.
         let mut told = BTreeMap::<u64, u32>::new();
         for target in targets {
             let jobs = match target {
@@ -212,20 +239,17 @@ impl Work<'_> {
         }
     }
 
-    /// Cancels them, or returns the jobs to change.
+    /// Returns the jobs that are still to change.
     async fn tasks(&mut self, some: Tasks) -> Vec<JobRef> {
-        let changed = match self.verb {
-            Verb::Cancel => some.cancel(self.client).await.map(|()| {
-                eprintln!("Tasks {some} are being cancelled.");
-                self.done.tasks.push(some.to_string());
-                Vec::new()
-            }),
-            _ => some.jobs(self.client, self.verb.name()).await,
-        };
-        changed.unwrap_or_else(|failure| {
+        let (changed, jobs) = change_tasks(self.client, self.verb, some).await.unwrap_or_else(|failure| {
             self.report(failure);
-            Vec::new()
-        })
+            (None, Vec::new())
+        });
+        if let Some(changed) = changed {
+            eprintln!("Tasks {changed} {}.", self.verb.told_of_tasks());
+            self.done.tasks.push(changed.to_string());
+        }
+        jobs
     }
 
     /// `told`: arrays with a task that was refused as all that have not started are, and how many more were.

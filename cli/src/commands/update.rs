@@ -1,5 +1,5 @@
-//! `ares update`: changes the time limit of jobs that wait or run, and the place of those that wait in the queue. Each job is
-//! tried; the exit code is the first failure's.
+//! `ares update`: changes the time limit of jobs that wait or run, the place of those that wait in the queue, and how many
+//! tasks of an array run at a time. Each job is tried; the exit code is the first failure's.
 
 use std::process::ExitCode;
 
@@ -15,7 +15,7 @@ use crate::job::submission::refused;
 use crate::many;
 use crate::output::{self, Format};
 use crate::refusal::with_options;
-use crate::selectors::{JobRef, Jobs, Target};
+use crate::selectors::{JobRef, Jobs, Target, instead};
 use crate::values::with_unit_ms;
 use crate::words::{counted, limited, span, spelled};
 
@@ -27,6 +27,7 @@ In a secure cluster it takes an operator to give a job more time that runs: othe
 EXAMPLES:
   ares update 17 --time-limit 4h
   ares update 17 --time-limit +30m           # half an hour more
+  ares update 17 --array-limit 8             # as --array 0-99%8
   ares update --name 'eval*' --priority 5    # your jobs of these names")]
 pub struct Args {
     #[command(flatten)]
@@ -51,6 +52,19 @@ struct Changes {
     /// Among jobs of its priority less goes first, from -10000 to 10000
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     nice: Option<i32>,
+    /// Most tasks of an array at a time, as behind the % of --array, or none. A lower limit ends no task
+    #[arg(long, value_name = "N", value_parser = array_limit)]
+    array_limit: Option<u32>,
+}
+
+/// 0 = none.
+fn array_limit(text: &str) -> Result<u32, &'static str> {
+    match text.trim_start_matches('%').parse() {
+        _ if text == "none" => Ok(0),
+        Ok(0) => Err("none lifts the limit, and ares hold starts no more tasks"),
+        Ok(most) => Ok(most),
+        Err(_) => Err("it is a number of tasks, or none"),
+    }
 }
 
 /// The wanted limit in ms; 0 = none.
@@ -155,6 +169,10 @@ async fn jobs(client: &Client, target: Target) -> Result<Vec<JobRef>, Failure> {
 
 /// Returns the job's id.
 async fn update(client: &Client, job: JobRef, to: &To<'_>) -> Result<u64, Failure> {
+    if let Some(array) = job.array().filter(|_| to.asked.array_limit.is_some()) {
+        let advice = format!("ares update {array} --array-limit changes it");
+        return Err(Failure::usage(format!("{job} is a task, and the limit is its array's")).advise(advice));
+    }
     let job_id = job.resolve(client).await?;
     let present_ms = match to.limit {
         Some(Limit::More(_)) => {
@@ -166,9 +184,10 @@ async fn update(client: &Client, job: JobRef, to: &To<'_>) -> Result<u64, Failur
     };
     let limit_ms = to.limit.map(|limit| limit.of(job, present_ms)).transpose()?;
     let (request_id, user) = (proto::request_id(), user());
-    let Changes { time_limit: _, priority, priority_class, nice } = to.asked;
-    let (priority, priority_class, nice) = (*priority, priority_class.clone(), *nice);
-    let request = v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice };
+    let Changes { time_limit: _, priority, priority_class, nice, array_limit } = to.asked;
+    let (priority, priority_class, nice, array_limit) = (*priority, priority_class.clone(), *nice, *array_limit);
+    let request =
+        v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice, array_limit };
     client.update_job(request).await.map_err(|error| refusal(job, job_id, error))?;
     Ok(job_id)
 }
@@ -181,8 +200,20 @@ async fn tell(client: &Client, job: JobRef, to: &To<'_>) {
         let ran = times::of(client, &now).await.filter(|_| now.token != 0);
         eprintln!("{}", told(job, &now, ran.map(|ran| ran.run_ms)));
     }
+    if let Some(most) = to.asked.array_limit {
+        eprintln!("{}", at_a_time(job, most, now.array.map_or(0, |progress| progress.open)));
+    }
     if to.asked.priority.is_some() || to.asked.priority_class.is_some() || to.asked.nice.is_some() {
         eprintln!("{}", place(job, &now.spec.unwrap_or_default()));
+    }
+}
+
+/// `open`: the array's tasks that have started and not ended.
+fn at_a_time(name: JobRef, most: u32, open: u32) -> String {
+    let more = if open > most { format!("; the {open} that have started go on") } else { String::new() };
+    match most {
+        0 => format!("Array {name} has no limit of its own now."),
+        _ => format!("Array {name} runs at most {} at a time now{more}.", counted(most, "task")),
     }
 }
 
@@ -204,9 +235,7 @@ fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
             Failure { message, ..Failure::from(error) }.advise(FROM_START)
         }
         _ => match job.array().filter(|_| error.reason() == proto::reason::CONFLICT.name) {
-            Some(array) => {
-                refused(error).advise(format!("ares update {array} changes all of its tasks that have not started"))
-            }
+            Some(array) => refused(error).advise(instead("update", array, &job)),
             None => refused(error),
         },
     }

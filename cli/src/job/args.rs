@@ -121,7 +121,7 @@ pub struct JobArgs {
     /// Cancel it when it can't start by then any more; with --time-limit: start and end
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     deadline: String,
-    /// Start after jobs have ended: afterok:ID, afterany:ID, afternotok:ID or aftercorr:ID, several with commas; 17_5 is a task, last your newest job
+    /// Start after jobs have ended: afterok:ID, afterany:ID, afternotok:ID or aftercorr:ID; after:ID+MINUTES counts from its start. Several with commas; 17_5 is a task, last your newest job
     #[arg(long, value_delimiter = ',', value_name = "KIND:ID", help_heading = TIME)]
     after: Vec<String>,
     /// Longest run time of one attempt, such as 90s, 30m, 2h or 1-12:00:00 (days before the dash) [default: none]

@@ -11,11 +11,13 @@ use crate::refusal::with_options;
 /// left out. One of those is the span in which ares runs.
 pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
     let (nice, devices, image) = (spec.nice != 0, !spec.devices.is_empty(), !spec.image.is_empty());
+    let after_start = spec.after.iter().any(|after| after.kind == "after");
     let body = spec.body.get_or_insert_default();
     let has = |of: fn(&v1::Attached) -> &String| body.attached.as_ref().is_some_and(|it| !of(it).is_empty());
     let is = |of: fn(&v1::Attached) -> bool| body.attached.as_ref().is_some_and(of);
     let newer = [
         (nice, "--nice", 2),
+        (after_start, "--after after:ID", 2),
         (devices, "--device", 2),
         (body.gpu_indexes, "--gpu-ids", 2),
         (body.no_rank_variables, "--rank-variables", 2),
@@ -58,7 +60,7 @@ const OTHER_DEVICE: &str =
     "correct --device: ares nodes has the devices of machines, ares license list the licenses; --gpus asks for GPUs";
 
 /// The options for the fields that a cluster may refuse.
-const FLAGS: [(&str, &str); 38] = [
+const FLAGS: [(&str, &str); 39] = [
     ("gpu_indexes", "--gpu-ids"),
     ("no_rank_variables", "--rank-variables"),
     ("array", "--array"),
@@ -97,6 +99,7 @@ const FLAGS: [(&str, &str); 38] = [
     ("begin_wall_ms", "--begin"),
     ("deadline_wall_ms", "--deadline"),
     ("after", "--after"),
+    ("array_limit", "--array-limit"),
 ];
 
 /// The message with options in place of the wire's names, such as `shape.nodes`. A plain name may be a word of the text.

@@ -12,5 +12,5 @@ pub use found::{Found, Jobs, Target, none_named, spans};
 pub use job::{JobRef, OneJob};
 pub use listed::{Chosen, Selection, ended, states};
 pub use pages::{LONG_PAGE, PAGE, each_page};
-pub use tasks::{Tasks, UNSTARTED};
+pub use tasks::{Steer, Tasks, UNSTARTED, instead};
 pub use words::Word;

@@ -5,9 +5,9 @@ use std::fmt;
 use proto::{Client, reason, v1};
 
 use super::job::{JobRef, array_of};
-use crate::array::{RANGES, all_indexes, common, indexes, join, nth_of, unstarted, without};
+use crate::array::{RANGES, all_indexes, all_without, common, indexes, join, nth_of, unstarted};
 use crate::connect::calls::{known, read_mode};
-use crate::connect::level::{Newer, needs_level};
+use crate::connect::level::{Newer, level, needs_level};
 use crate::connect::user;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
 
@@ -27,6 +27,35 @@ impl fmt::Display for Tasks {
 
 /// Needs a newer cluster.
 pub const UNSTARTED: &[Newer] = &[(true, "cancelling tasks that have not started", 2)];
+
+/// What can be done to tasks without ending them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Steer {
+    Hold,
+    Release,
+    Requeue,
+}
+
+impl Steer {
+    fn name(self) -> &'static str {
+        match self {
+            Steer::Hold => "hold",
+            Steer::Release => "release",
+            Steer::Requeue => "requeue",
+        }
+    }
+}
+
+/// What to type where a command can't be had for `some` tasks of an array that have not started.
+pub fn instead(verb: &str, array: JobRef, some: &dyn fmt::Display) -> String {
+    let all = format!("ares {verb} {array} does it for all of its tasks that have not started");
+    match verb {
+        "update" => format!(
+            "{all}; for these alone: ares cancel {some}, then ares resubmit {some}, and update the job that this prints"
+        ),
+        _ => format!("{all}; for some of them it takes feature level 2"),
+    }
+}
 
 impl Tasks {
     /// The tasks that the array has of these. Each range must name one.
@@ -69,12 +98,15 @@ impl Tasks {
         ranges.iter().flat_map(|range| range.first..=range.last).map(|index| self.array.task(index)).collect()
     }
 
-    /// The jobs to change: the tasks that have started, and the array for those that have not. The latter can't be changed one
-    /// by one, so they must be all that the array has left. `verb`: the command.
+    async fn whole(&self, client: &Client) -> Result<v1::Job, Failure> {
+        let request = v1::GetJobRequest { job_id: self.array.number(), read: read_mode(false) };
+        client.get_job(request).await.map_err(|error| known(error, self.array.number()))
+    }
+
+    /// The jobs to change: the tasks that have started, and the array for those that have not, which must then be all that
+    /// it has left. `verb`: the command.
     pub async fn jobs(&self, client: &Client, verb: &str) -> Result<Vec<JobRef>, Failure> {
-        let (id, named) = (self.array.number(), self.of_array(client).await?);
-        let request = v1::GetJobRequest { job_id: id, read: read_mode(false) };
-        let job = client.get_job(request).await.map_err(|error| known(error, id))?;
+        let (named, job) = (self.of_array(client).await?, self.whole(client).await?);
         self.split(&named, &unstarted(&job), &job.cancelled_indexes, verb)
     }
 
@@ -85,20 +117,48 @@ impl Tasks {
         cancelled: &[v1::IndexRange],
         verb: &str,
     ) -> Result<Vec<JobRef>, Failure> {
-        let mut gone = [left, cancelled].concat();
-        gone.sort_unstable_by_key(|range| range.first);
-        let begun: Vec<v1::IndexRange> = named.iter().flat_map(|range| without(*range, &gone)).collect();
         let waiting = common(named, left);
-        let others = left.iter().any(|range| !without(*range, named).is_empty());
-        if !waiting.is_empty() && others {
+        if !waiting.is_empty() && !all_without(left, named).is_empty() {
             let what = format!("tasks {} of array {} have not started", indexes(&waiting), self.array);
-            let advice = format!(
-                "ares {verb} {} does it for all of its tasks that have not, which can't be told apart",
-                self.array
-            );
-            return Err(Failure::new(CONFLICT, what).advise(advice));
+            let some = Self { array: self.array, ranges: waiting };
+            return Err(Failure::new(CONFLICT, what).advise(instead(verb, self.array, &some)));
         }
+        let begun = all_without(&all_without(named, left), cancelled);
         Ok((!waiting.is_empty()).then_some(self.array).into_iter().chain(self.tasks(&begun)).collect())
+    }
+
+    /// Holds or releases those that have not started; a requeue leaves them in their places. Returns them, if there are any,
+    /// and the jobs that the caller has to change.
+    pub async fn steer(&self, client: &Client, how: Steer) -> Result<(Option<Self>, Vec<JobRef>), Failure> {
+        let (named, mut job) = (self.of_array(client).await?, self.whole(client).await?);
+        let left = unstarted(&job);
+        let waiting = common(&named, &left);
+        // The array's own release also ends its other holds, such as that after a restore.
+        let is_whole = how == Steer::Release && all_without(&left, &named).is_empty();
+        if waiting.is_empty() || is_whole || level(client).await? < 2 {
+            return Ok((None, self.split(&named, &left, &job.cancelled_indexes, how.name())?));
+        }
+        let ranges = if waiting.len() <= RANGES { waiting.clone() } else { self.ranges.clone() };
+        if ranges.len() > RANGES && how != Steer::Requeue {
+            let what =
+                format!("these are {} ranges of tasks that have not started, the limit is {RANGES}", waiting.len());
+            return Err(Failure::new(CONFLICT, what).advise(format!("name whole blocks, such as {}_50-99", self.array)));
+        }
+        let (request_id, array_job_id) = (proto::request_id(), self.array.number());
+        let request = v1::SteerTasksRequest { request_id, array_job_id, ranges, user: user() };
+        match how {
+            Steer::Hold => {
+                client.hold_tasks(request).await?;
+                // Some may have started in the meantime.
+                job = self.whole(client).await?;
+            }
+            Steer::Release => drop(client.release_tasks(request).await?),
+            Steer::Requeue => {}
+        }
+        let outcomes = ["SUCCEEDED", "FAILED", "TIMED_OUT", "CANCELLED", "SKIPPED"].map(str::to_owned).to_vec();
+        let ended = client.list_tasks(v1::ListTasksRequest { array_job_id, read: read_mode(false), outcomes }).await?;
+        let begun = all_without(&all_without(&named, &unstarted(&job)), &job.cancelled_indexes);
+        Ok((Some(Self { array: self.array, ranges: waiting }), self.tasks(&all_without(&begun, &ended.ranges))))
     }
 
     pub async fn cancel(&self, client: &Client) -> Result<(), Failure> {
@@ -110,9 +170,9 @@ impl Tasks {
         }
         let request = v1::GetJobRequest { job_id: self.array.number(), read: read_mode(false) };
         let job = client.get_job(request).await?;
-        let progress = job.array.unwrap_or_default();
+        let left = unstarted(&job);
         let (waiting, begun): (Vec<v1::IndexRange>, Vec<v1::IndexRange>) =
-            named.into_iter().partition(|range| progress.left > 0 && range.last >= progress.next_index);
+            named.into_iter().partition(|range| !common(std::slice::from_ref(range), &left).is_empty());
         let mut is_done = false;
         if !waiting.is_empty() {
             by_ranges?;

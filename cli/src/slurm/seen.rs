@@ -11,8 +11,8 @@ use super::fault::Fault;
 use super::getopt::Line;
 use super::states::{State, reason};
 use super::{labels, partitions};
-use crate::array::{all_indexes, join, nth_of, unstarted};
-use crate::words::numbered;
+use crate::array::{all_indexes, join, nth_of, unheld};
+use crate::words::{numbered, parent};
 
 /// The QOS of a job without a priority class, and the account of one without a tenant.
 pub const NORMAL: &str = "normal";
@@ -92,15 +92,22 @@ impl Unit {
 }
 
 impl Seen {
-    /// A job's rows. An array has one for its tasks that wait, and one for those that never started; each other task is a
-    /// job with its own.
+    /// A job's rows. An array has one for its tasks that wait, one for those that are held, and one for those that never
+    /// started; each other task is a job with its own.
     pub fn rows(job: v1::Job, ran: Option<Ran>, now_ms: i64) -> Vec<Self> {
         if job.spec.as_ref().is_none_or(|spec| spec.array.is_none()) {
             return vec![Self::new(job, ran, now_ms)];
         }
-        let parts = [(unstarted(&job), false), (never_started(&job), true)];
-        let row = |(tasks, are_over)| Self { tasks, are_over, ..Self::new(job.clone(), None, now_ms) };
-        parts.into_iter().filter(|(tasks, _)| !tasks.is_empty()).map(row).collect()
+        let parts =
+            [(unheld(&job), false, false), (job.held_indexes.clone(), true, false), (never_started(&job), false, true)];
+        let row = |(tasks, are_held, are_over)| {
+            let mut row = Self { tasks, are_over, ..Self::new(job.clone(), None, now_ms) };
+            if are_held {
+                (row.job.reason_code, row.job.latest_start_unix_ms, row.spec.hold) = ("HELD".to_owned(), 0, true);
+            }
+            row
+        };
+        parts.into_iter().filter(|(tasks, ..)| !tasks.is_empty()).map(row).collect()
     }
 
     fn new(mut job: v1::Job, ran: Option<Ran>, now_ms: i64) -> Self {
@@ -397,8 +404,7 @@ impl Seen {
 
     /// `afterok:12,afterany:13`.
     pub fn dependency(&self) -> String {
-        let one = |after: &v1::After| format!("{}:{}", after.kind, after.job_id);
-        self.spec.after.iter().map(one).collect::<Vec<_>>().join(",")
+        self.spec.after.iter().map(parent).collect::<Vec<_>>().join(",")
     }
 
     /// Licenses and other devices.
@@ -411,6 +417,9 @@ impl Seen {
 pub fn never_started(job: &v1::Job) -> Vec<v1::IndexRange> {
     let ranges = job.spec.as_ref().and_then(|spec| spec.array.as_ref()).map(|array| array.ranges.as_slice());
     let mut never = job.cancelled_indexes.clone();
+    if job.array.is_some_and(|progress| progress.left == 0) {
+        never.extend(&job.unstarted_indexes);
+    }
     // Of these it is the last ones.
     let mut begun = job.array.as_ref().map_or(0, |progress| progress.tasks.saturating_sub(progress.never_started));
     for range in ranges.unwrap_or_default() {

@@ -38,7 +38,7 @@ pub const SHARED: &[Opt] = &[
     opt("cpus-per-task", 'c', Value, Yes),
     opt("deadline", '\0', Value, Yes),
     opt("delay-boot", '\0', Value, Idle),
-    opt("dependency", 'd', Value, But("afterok, afterany, afternotok, aftercorr and singleton, all of them together")),
+    opt("dependency", 'd', Value, But("after, afterok, afterany, afternotok, aftercorr, singleton; all must hold")),
     opt("distribution", 'm', Value, But("tasks are in blocks")),
     opt("exclude", 'x', Value, Yes),
     opt(

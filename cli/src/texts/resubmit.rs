@@ -203,7 +203,7 @@ pub fn without(job: &v1::Job) -> Option<String> {
 /// The jobs that the job waited for: the line lacks them.
 pub fn parents(job: &v1::Job) -> Option<String> {
     let after = &job.spec.as_ref()?.after;
-    let typed: Vec<String> = after.iter().map(|after| format!("{}:{}", after.kind, after.job_id)).collect();
+    let typed: Vec<String> = after.iter().map(crate::words::parent).collect();
     (!typed.is_empty())
         .then(|| format!("--after {}, which the job had: the new one waits for nothing", typed.join(",")))
 }

@@ -269,8 +269,8 @@ impl World {
         // The one that it followed may have failed, so that it never ran.
         let tasks = (0..progress.begun).map(|nth| id.nth_task(nth));
         let skipped = tasks.filter(|task| outcome_of(state, *task) == Some(TaskOutcome::Skipped)).count();
-        let cancelled = (0..progress.begun).filter(|nth| progress.is_cancelled(*nth)).count();
-        let anyway = begun.iter().any(|job| progress.is_cancelled((job.0 - id.0 - 1) as u32));
+        let cancelled = (0..progress.begun).filter(|nth| progress.is_unbegun(*nth)).count();
+        let anyway = begun.iter().any(|job| progress.is_unbegun((job.0 - id.0 - 1) as u32));
         if begun.len() + skipped + cancelled != progress.begun as usize || open.is_some() || anyway {
             let text = format!(
                 "array {id} ended with {progress:?}, {} tasks began (a cancelled one: {anyway}), {skipped} were skipped, {open:?} has not ended",

@@ -32,7 +32,7 @@ pub enum Wish {
     Requeue(usize),
     Hold(usize),
     Release(usize),
-    /// Another time limit, or an end for some tasks of an array.
+    /// Another time limit; for an array also another limit on its tasks, or an end for some.
     Update(usize),
     Read(usize),
     Operate(Box<Command>),
@@ -263,14 +263,14 @@ impl World {
         if rng.chance(60) {
             self.at_ms(soon, Wish::Requeue(n));
         }
-        if rng.chance(40) {
+        if rng.chance(40) || is_array && n % 4 == 1 {
             self.at_ms(soon, Wish::Hold(n));
             self.at_ms(soon + rng.range(500, 9_000), Wish::Release(n));
         }
         if rng.chance(300) {
             self.at_ms(soon, Wish::Read(n));
         }
-        if rng.chance(60) || is_array && n.is_multiple_of(2) {
+        if rng.chance(60) || is_array && n % 4 != 1 {
             self.at_ms(soon, Wish::Update(n));
         }
     }
@@ -295,6 +295,12 @@ impl World {
                 }
                 if let Some((parent, ranges)) = older {
                     job.follow(parent, ranges);
+                    // Of the other jobs a few wait for the start of that array's second task.
+                    if n % 16 == 5 && job.command.spec.terms.is_none() {
+                        let kind = AfterKind::Started { delay_ms: *n as u64 % 3 * 500 };
+                        job.command.spec.terms.get_or_insert_default().after =
+                            vec![After { kind, job: parent.nth_task(1) }];
+                    }
                 }
                 job.asked = true;
                 let command = Command::SubmitJob(Box::new(job.command.clone()));
@@ -329,10 +335,19 @@ impl World {
                     }
                     return;
                 };
+                let is_array = self.users.jobs[*n].command.spec.array().is_some();
                 let command = match wish {
                     Wish::Requeue(_) => Command::Requeue { job },
+                    Wish::Hold(n) | Wish::Release(n) if is_array && n % 2 == 1 => {
+                        Command::HoldTasks { array: job, ranges: vec![(7, 8)], held: matches!(wish, Wish::Hold(_)) }
+                    }
+                    Wish::Update(n) if is_array && n % 4 == 3 => Command::UpdateJob(UpdateJob {
+                        job,
+                        array_limit: Some(1 + n as u32 / 4 % 2),
+                        ..UpdateJob::default()
+                    }),
                     Wish::Hold(_) => Command::Hold { job },
-                    Wish::Update(n) if n % 2 == 0 && self.users.jobs[n].command.spec.array().is_some() => {
+                    Wish::Update(n) if is_array && n % 2 == 0 => {
                         Command::CancelTasks { array: job, ranges: vec![(7, 8)] }
                     }
                     // Never none: some jobs end by it alone.
@@ -502,10 +517,10 @@ impl World {
             .filter(|(_, node)| out(&node.value))
             .map(|(id, _)| Command::NodeAdmin { node: NodeId(id.0), out: None })
             .collect();
-        let held = state
-            .jobs
-            .iter()
-            .filter(|(_, job)| job.value.ended.is_none() && (job.value.holds.launch || job.value.holds.user));
+        let is_held = |job: &statemachine::record::Job| {
+            job.holds.launch || job.holds.user || job.array().is_some_and(|(_, progress)| !progress.held.is_empty())
+        };
+        let held = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none() && is_held(&job.value));
         commands.extend(held.map(|(id, _)| Command::Release { job: *id }));
         commands.extend(state.nodes.iter().flat_map(|(id, node)| self.sound_gpus(*id, &node.value)));
         commands.extend(self.found_dead(state));

@@ -120,6 +120,8 @@ fn job() -> v1::Job {
             never_started: 1,
         }),
         cancelled_indexes: vec![v1::IndexRange { first: 7, last: 8 }],
+        held_indexes: vec![v1::IndexRange { first: 9, last: 9 }],
+        unstarted_indexes: vec![v1::IndexRange { first: 9, last: 9 }],
         started_clock_ms: 10_000,
         permit: None,
         details_for: "alice, carol".into(),

@@ -121,7 +121,7 @@ pub fn job_that_ran(job: &v1::Job, ran: Option<Ran>) -> Value {
         "reservation": none_if_empty(&reservation),
         "begin": none_if_empty(&time(begin_unix_ms)),
         "deadline": none_if_empty(&time(deadline_unix_ms)),
-        "after": after.iter().map(|after| json!({ "kind": after.kind, "job": after.job_id })).collect::<Vec<_>>(),
+        "after": after.iter().map(parent).collect::<Vec<_>>(),
         "again_of": (job.again_of != 0).then_some(job.again_of),
         "devices": devices,
         "labels": labels,
@@ -227,6 +227,13 @@ fn beginning(body: &v1::Body, image: &str, details_for: &str) -> Value {
     })
 }
 
+fn parent(after: &v1::After) -> Value {
+    match after.delay_ms {
+        0 => json!({ "kind": after.kind, "job": after.job_id }),
+        delay_ms => json!({ "kind": after.kind, "job": after.job_id, "delay_ms": delay_ms }),
+    }
+}
+
 /// An array's progress, or the array of a task.
 fn array(job: &v1::Job) -> Value {
     if job.array_job_id != 0 {
@@ -243,6 +250,7 @@ fn array(job: &v1::Job) -> Value {
         "timed_out": progress.timed_out,
         "cancelled": progress.cancelled,
         "skipped": progress.skipped,
+        "held": job.held_indexes.iter().map(|range| (range.first, range.last)).collect::<Vec<_>>(),
         "cancelled_before_start": job.cancelled_indexes.iter().map(|range| (range.first, range.last)).collect::<Vec<_>>(),
     })
 }

@@ -60,7 +60,7 @@ pub fn spec() -> v1::JobSpec {
         hold: true,
         begin_unix_ms: 1_800_000_000_000,
         deadline_unix_ms: 1_900_000_000_000,
-        after: vec![v1::After { kind: "afterok".into(), job_id: 5 }],
+        after: vec![v1::After { kind: "afterok".into(), job_id: 5, delay_ms: 0 }],
         priority_class: "urgent".into(),
         checkpoint_signal: 10,
         reservation: "spring".into(),

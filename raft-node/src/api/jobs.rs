@@ -96,17 +96,29 @@ impl v1::jobs_server::Jobs for Api {
         self.steer(request, |job| Command::Release { job }).await
     }
 
+    async fn hold_tasks(&self, request: Request<v1::SteerTasksRequest>) -> Result<Response<v1::SteerJobReply>, Status> {
+        self.steer_tasks(request, true).await
+    }
+
+    async fn release_tasks(
+        &self,
+        request: Request<v1::SteerTasksRequest>,
+    ) -> Result<Response<v1::SteerJobReply>, Status> {
+        self.steer_tasks(request, false).await
+    }
+
     async fn requeue_job(&self, request: Request<v1::SteerJobRequest>) -> Result<Response<v1::SteerJobReply>, Status> {
         self.steer(request, |job| Command::Requeue { job }).await
     }
 
     async fn update_job(&self, request: Request<v1::UpdateJobRequest>) -> Result<Response<v1::UpdateJobReply>, Status> {
         let (person, request) = requests::opened(request);
-        let v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice } = request;
+        let v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice, array_limit } =
+            request;
         let nice = spec::new_nice(nice)?;
         let (id, user) = self.owner(person, &request_id, JobId(job_id), &user)?;
         let order = NewOrder { priority, class: priority_class, nice };
-        let update = UpdateJob { job: JobId(job_id), limit_ms, order };
+        let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit };
         self.commit(Some(id), user, Command::UpdateJob(update)).await?;
         Ok(Response::new(v1::UpdateJobReply {}))
     }
@@ -131,7 +143,10 @@ impl v1::jobs_server::Jobs for Api {
         let (person, request) = requests::opened(request);
         let state = self.read(request.read).await?;
         let id = JobId(request.job_id);
-        // A task that has not started waits as its array does.
+        if state.is_held_unbegun(id) {
+            return Ok(Response::new(super::why::of_held_task(&state, id)));
+        }
+        // Another task that has not started waits as its array does.
         let array = state.unbegun_task(id).filter(|_| !state.is_cancelled_unbegun(id)).map(|(array, _)| array);
         let waits = array.unwrap_or(id);
         if state.jobs.get(&waits).is_some_and(|job| job.value.ended.is_none()) {
@@ -279,6 +294,19 @@ impl Api {
         let v1::SteerJobRequest { request_id, job_id, user } = request;
         let (id, user) = self.owner(person, &request_id, JobId(job_id), &user)?;
         self.commit(Some(id), user, command(JobId(job_id))).await?;
+        Ok(Response::new(v1::SteerJobReply {}))
+    }
+
+    async fn steer_tasks(
+        &self,
+        request: Request<v1::SteerTasksRequest>,
+        held: bool,
+    ) -> Result<Response<v1::SteerJobReply>, Status> {
+        let (person, request) = requests::opened(request);
+        let v1::SteerTasksRequest { request_id, array_job_id, ranges, user } = request;
+        let (id, user) = self.owner(person, &request_id, JobId(array_job_id), &user)?;
+        let ranges = ranges.iter().map(|range| (range.first, range.last)).collect();
+        self.commit(Some(id), user, Command::HoldTasks { array: JobId(array_job_id), ranges, held }).await?;
         Ok(Response::new(v1::SteerJobReply {}))
     }
 

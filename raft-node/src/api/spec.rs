@@ -9,12 +9,12 @@ use statemachine::domain::Topology;
 use statemachine::record::{Array, Counts, Job};
 use statemachine::selector::Selector;
 use statemachine::settings::FORMER_LEASE_MS;
-use statemachine::spec::{After, Body, Container, JobSpec, Mount, NICE_MOST, Retry, Shape, Terms, Warning};
+use statemachine::spec::{After, AfterKind, Body, Container, JobSpec, Mount, NICE_MOST, Retry, Shape, Terms, Warning};
 use statemachine::{JobId, State};
 use tonic::Status;
 
+use super::attached;
 use super::requests::Fields;
-use super::{attached, words};
 
 /// Time from SIGTERM to SIGKILL for a job that sets none, in ms.
 const DEFAULT_KILL_GRACE_MS: u64 = 5_000;
@@ -194,9 +194,13 @@ fn read_retry(retry: &v1::Retry, fields: &mut Fields) -> Retry {
 }
 
 fn after(parent: &v1::After, fields: &mut Fields) -> Option<After> {
-    let kind = words::parse_after(&parent.kind);
+    let started = AfterKind::Started { delay_ms: parent.delay_ms };
+    let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::NotOk, AfterKind::Corr, started];
+    let kind = kinds.into_iter().find(|kind| kind.name() == parent.kind);
     if kind.is_none() {
-        fields.refuse("after", format!("{:?}; afterok, afterany, afternotok or aftercorr", parent.kind));
+        fields.refuse("after", format!("{:?}; afterok, afterany, afternotok, aftercorr or after", parent.kind));
+    } else if parent.delay_ms > 0 && kind != Some(started) {
+        fields.refuse("after", format!("{} with a delay; only the kind after takes one", parent.kind));
     }
     kind.map(|kind| After { kind, job: JobId(parent.job_id) })
 }
@@ -347,7 +351,11 @@ pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpe
         after: spec
             .after()
             .iter()
-            .map(|after| v1::After { kind: words::after(after.kind).to_owned(), job_id: after.job.0 })
+            .map(|after| v1::After {
+                kind: after.kind.name().to_owned(),
+                job_id: after.job.0,
+                delay_ms: after.kind.delay_ms().unwrap_or(0),
+            })
             .collect(),
         image: body.map(|body| body.container.image.clone()).unwrap_or_default(),
         checkpoint_signal: u32::from(spec.checkpoint_signal()),
@@ -426,8 +434,11 @@ mod tests {
 
     #[test]
     fn each_field_of_a_job_is_shown_as_it_was_submitted() {
-        let kinds = ["afterok", "afterany", "afternotok", "aftercorr"];
-        let after = (5..).zip(kinds).map(|(job_id, kind)| v1::After { kind: kind.into(), job_id }).collect();
+        let kinds = [("afterok", 0), ("afterany", 0), ("afternotok", 0), ("aftercorr", 0), ("after", 600_000)];
+        let after = (5..)
+            .zip(kinds)
+            .map(|(job_id, (kind, delay_ms))| v1::After { kind: kind.into(), job_id, delay_ms })
+            .collect();
         let asked = v1::JobSpec { queue: "night".into(), after, ..sample::spec() };
         let (mut open, mut fixed) = (asked.clone(), asked);
         // Only a job whose number of machines is open may take more GPUs or fewer.

@@ -6,7 +6,7 @@ use proto::devices::numbers;
 use proto::v1;
 use scheduling::explain::Explainer;
 use scheduling::predict::{gbps, network_mbps, predict};
-use scheduling::reason::PULLING;
+use scheduling::reason::{PULLING, Reason};
 use scheduling::tables::Tables;
 use statemachine::people::few;
 use statemachine::record::*;
@@ -91,7 +91,13 @@ pub fn unbegun(
     let of = &state.jobs.get(&array)?.value;
     let number = of.array().and_then(|(tasks, _)| tasks.nth_of(index));
     let result = number.and_then(|number| unbegun_result(state, of, number));
-    Some(set_aside(live(state, reader, array, reasons, tables)?, id, index, result))
+    let mut task = set_aside(live(state, reader, array, reasons, tables)?, id, index, result);
+    if state.is_held_unbegun(id) {
+        let reason = Reason::held_by_user();
+        (task.reason, task.reason_code, task.latest_start_unix_ms) = (reason.to_string(), reason.code().to_owned(), 0);
+        task.spec.iter_mut().for_each(|spec| spec.hold = true);
+    }
+    Some(task)
 }
 
 /// The same for a task of an array that is only in history: the task never started.
@@ -127,7 +133,7 @@ fn one_of(state: &State, users: &[UserId]) -> String {
 
 fn set_aside(array: v1::Job, id: JobId, index: u32, result: Option<v1::Result>) -> v1::Job {
     let mut task = v1::Job { id: id.0, array_job_id: array.id, array_index: index, array: None, ..array };
-    task.cancelled_indexes.clear();
+    (task.cancelled_indexes, task.held_indexes, task.unstarted_indexes) = Default::default();
     if let Some(spec) = &mut task.spec {
         spec.array = None;
     }
@@ -162,6 +168,10 @@ fn shown(
     let (record, task) = (&*seen.job, seen.task.as_deref());
     let mod_revision =
         state.tasks.get(&TaskKey::only(id)).map(|task| task.mod_rev).unwrap_or_default().max(job.mod_rev);
+    let indexes = |numbers: fn(&Array, &Progress) -> Vec<(u32, u32)>| {
+        let of = |(array, progress): (&Array, &Progress)| spec::ranges(&array.indexes_of(&numbers(array, progress)));
+        record.array().map(of).unwrap_or_default()
+    };
     v1::Job {
         id: id.0,
         spec: Some(spec::shown(state, record, seen.body)),
@@ -181,9 +191,12 @@ fn shown(
         array_job_id: record.element().map_or(0, |element| element.array.0),
         array_index: record.element().map_or(0, |element| element.index),
         array: record.array().map(|(array, progress)| array_progress(array, progress)),
-        cancelled_indexes: record
-            .array()
-            .map_or_else(Vec::new, |(array, progress)| spec::ranges(&array.indexes_of(&progress.cancelled))),
+        cancelled_indexes: indexes(|_, progress| progress.cancelled.clone()),
+        held_indexes: indexes(|_, progress| if progress.rest.is_none() { progress.held.clone() } else { Vec::new() }),
+        unstarted_indexes: indexes(|array, progress| match progress.held.is_empty() && progress.released.is_empty() {
+            true => Vec::new(),
+            false => progress.unbegun(array),
+        }),
         details_for: if seen.is_partial { few(state.owners_of_job(record.user, record.tenant)) } else { String::new() },
         ..Default::default()
     }
@@ -192,7 +205,9 @@ fn shown(
 fn array_progress(array: &Array, progress: &Progress) -> v1::ArrayProgress {
     let [failed, timed_out, cancelled, skipped, succeeded] = progress.ended;
     let (tasks, left, open) = (array.tasks(), progress.left(array), progress.open);
-    let next_index = array.index_of(progress.begun).filter(|_| left > 0).unwrap_or_default();
+    let first_held = || array.index_of(progress.held.first()?.0);
+    let next_index =
+        array.index_of(progress.next_number()).or_else(first_held).filter(|_| left > 0).unwrap_or_default();
     let never_started = if progress.rest.is_some() { tasks.saturating_sub(progress.begun) } else { 0 };
     v1::ArrayProgress { tasks, left, next_index, open, succeeded, failed, timed_out, cancelled, skipped, never_started }
 }

@@ -130,6 +130,30 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
     }
 }
 
+/// For the task of an array that is held by itself, and is no job yet.
+pub(super) fn of_held_task(state: &State, id: JobId) -> v1::Why {
+    let reason = Reason::held_by_user();
+    v1::Why {
+        job_id: id.0,
+        state: proto::filter::PENDING.to_owned(),
+        code: reason.code().to_owned(),
+        reason: reason.to_string(),
+        advice: reason.advice().to_owned(),
+        revision: state.meta.rev.0,
+        now_unix_ms: state.meta.wall_ms,
+        ..Default::default()
+    }
+}
+
+/// Of an array the answer is about the tasks that may start: this tells of the others.
+fn beside_held(state: &State, id: JobId) -> Option<String> {
+    let (array, progress) = state.jobs.get(&id)?.value.array()?;
+    let held = progress.left(array).saturating_sub(progress.unheld(array));
+    (held > 0 && !progress.has_only_held(array)).then(|| {
+        format!("this is of the tasks that are not held; the array has {held} on hold: ares show {id} names them")
+    })
+}
+
 /// What the machines of a job fetch that has them and has not started.
 fn pulls(state: &State, reader: Option<&Person>, id: JobId) -> Option<String> {
     let job = &state.jobs.get(&id)?.value;
@@ -166,7 +190,7 @@ fn told(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1:
         latest_unix_ms: start_unix_ms(state, why.latest),
         changes: why.changes.iter().map(|found| change(state, found)).collect(),
         parts: parts.collect(),
-        assumes: sent_back.into_iter().chain(why.assumes).collect(),
+        assumes: sent_back.into_iter().chain(beside_held(state, JobId(about.job_id))).chain(why.assumes).collect(),
         ..about
     }
 }

@@ -2,7 +2,6 @@
 
 use statemachine::GpuUuid;
 use statemachine::record::{ExitCause, Gpu, KillStrength, PartState, PciClass, TaskOutcome};
-use statemachine::spec::AfterKind;
 use statemachine::view::ShownState;
 
 /// `GPU-xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx`, or `MIG-` for a slice, as NVML writes it and CUDA reads it.
@@ -32,9 +31,6 @@ macro_rules! words {
 }
 
 words! {
-    after, parse_after: AfterKind {
-        Ok = "afterok", Any = "afterany", NotOk = "afternotok", Corr = "aftercorr",
-    }
     kill, parse_kill: KillStrength { PidNamespace = "pidns", Cgroup = "cgroup", Weak = "weak" }
     cause, parse_cause: ExitCause {
         Own = "OWN", Stopped = "STOPPED", TimeLimit = "TIME_LIMIT", LeaseEnd = "LEASE_END", GpuFault = "GPU_FAULT",

@@ -120,7 +120,11 @@ impl fmt::Display for Reason {
                 kept_for.map_or(Ok(()), |job| write!(f, ", and kept for job {job}"))
             }
             Reason::Dependency { first: (kind, job), parents } => {
-                write!(f, "waits for job {job} ({})", kind.name())?;
+                match kind.delay_ms() {
+                    None => write!(f, "waits for job {job} ({})", kind.name())?,
+                    Some(0) => write!(f, "waits for the start of job {job}")?,
+                    Some(ms) => write!(f, "waits until {} after the start of job {job}", super::span(ms))?,
+                }
                 if *parents > 1 { write!(f, " and {} more", parents - 1) } else { Ok(()) }
             }
             Reason::BeginTime { in_ms } => write!(f, "begins in {}", coming(*in_ms)),

@@ -7,11 +7,12 @@
 //! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks have ended), NOT_OWNER, and LIMIT for too many
 //! ranges. A second cancel of tasks that still run is accepted and changes nothing.
 
-use super::owned;
+use super::{hold_tasks, owned};
 use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, DONE};
 use crate::id::*;
 use crate::record::*;
+use crate::spans::{Span, between, common, has, joined, merged};
 use crate::state::State;
 use crate::view::ShownState;
 
@@ -19,9 +20,6 @@ use crate::view::ShownState;
 const RANGES: usize = 64;
 /// Users that an array keeps as those who cancelled some of its tasks.
 const USERS: usize = 8;
-
-/// Numbers of an array's tasks, from 0; both ends are included.
-type Span = (u32, u32);
 
 pub(super) fn apply(
     state: &mut State,
@@ -37,14 +35,17 @@ pub(super) fn apply(
     let begun = between(&named, 0, progress.begun);
     let open = state.open_among(id, &begun);
     // After a cancel of the whole array, a deadline or a failed parent nothing is left that could begin.
-    let unbegun = if progress.rest.is_some() { Vec::new() } else { between(&named, progress.begun, u32::MAX) };
-    let cancelled = merged([progress.cancelled.as_slice(), &unbegun].concat());
-    if cancelled == progress.cancelled && open != Some(Open::Runs) {
+    let unbegun = if progress.rest.is_some() { Vec::new() } else { common(&progress.unbegun(array), &named) };
+    if unbegun.is_empty() && open != Some(Open::Runs) {
         return if open.is_some() { DONE } else { Err(ended(state, id, array, &named)) };
     }
-    let reached = if open == Some(Open::Runs) { begun } else { Vec::new() };
-    let stopping = merged([progress.stopping.as_slice(), &reached].concat());
-    let kept = cancelled.len().max(stopping.len());
+    let mut progress = progress.clone();
+    progress.cancel(&unbegun);
+    if open == Some(Open::Runs) {
+        progress.stopping = joined(&progress.stopping, &begun);
+    }
+    hold_tasks::check_ranges(id, &progress)?;
+    let kept = progress.cancelled.len().max(progress.stopping.len());
     if kept > RANGES {
         let detail = format!(
             "array {id} would have {kept} ranges of tasks that were cancelled before they started, the limit is {RANGES}: \
@@ -53,13 +54,9 @@ pub(super) fn apply(
         return Err(Rejection::new(Code::Limit, detail));
     }
     state.change_job(ctx, id, |state, ctx| {
-        let by = state.intern_user(ctx.actor);
-        state.jobs.update(&id, |job| {
-            if let Some(progress) = job.value.progress_mut() {
-                progress.cancel(cancelled, stopping);
-                progress.note_cancelled_by(by);
-            }
-        });
+        progress.note_cancelled_by(state.intern_user(ctx.actor));
+        state.jobs.update(&id, |job| job.value.progress_mut().map(|known| *known = progress));
+        state.ripen_tasks(id);
         state.end_array(ctx, id);
         state.note_ended_peer(ctx, id);
     });
@@ -67,7 +64,7 @@ pub(super) fn apply(
 }
 
 /// The refusal when all named tasks have ended.
-fn ended(state: &State, id: JobId, array: &Array, named: &[Span]) -> Rejection {
+pub(super) fn ended(state: &State, id: JobId, array: &Array, named: &[Span]) -> Rejection {
     let detail = match named {
         [(first, last)] if first == last => {
             let outcome = state.outcome_of_task(id, *first).map_or("", |outcome| ShownState::from(outcome).name());
@@ -80,7 +77,7 @@ fn ended(state: &State, id: JobId, array: &Array, named: &[Span]) -> Rejection {
 }
 
 /// The numbers of the tasks whose indexes are in these ranges. Each range must name a task.
-fn numbers(id: JobId, array: &Array, ranges: &[(u32, u32)]) -> Result<Vec<Span>, Rejection> {
+pub(super) fn numbers(id: JobId, array: &Array, ranges: &[(u32, u32)]) -> Result<Vec<Span>, Rejection> {
     if ranges.is_empty() || ranges.len() > RANGES {
         let detail = format!("ranges has {} items, must have 1 to {RANGES}", ranges.len());
         return Err(Rejection::new(Code::InvalidSpec, detail));
@@ -102,39 +99,6 @@ fn numbers(id: JobId, array: &Array, ranges: &[(u32, u32)]) -> Result<Vec<Span>,
         }
     }
     Ok(merged(named))
-}
-
-/// The same numbers in ascending spans, which neither overlap nor touch.
-fn merged(mut spans: Vec<Span>) -> Vec<Span> {
-    spans.sort_unstable();
-    let mut whole: Vec<Span> = Vec::new();
-    for (first, last) in spans {
-        match whole.last_mut().filter(|before| first <= before.1.saturating_add(1)) {
-            Some(before) => before.1 = before.1.max(last),
-            None => whole.push((first, last)),
-        }
-    }
-    whole
-}
-
-/// Those numbers that are at least `from` and below `end`.
-fn between(spans: &[Span], from: u32, end: u32) -> Vec<Span> {
-    let cut = |(first, last): &Span| Some(((*first).max(from), (*last).min(end.checked_sub(1)?)));
-    spans.iter().filter_map(cut).filter(|(first, last)| first <= last).collect()
-}
-
-fn has(spans: &[Span], number: u32) -> bool {
-    spans.iter().any(|(first, last)| (*first..=*last).contains(&number))
-}
-
-/// The first number from this one on that no span has. The spans don't touch, so one step is enough.
-fn past(spans: &[Span], number: u32) -> u32 {
-    let span = spans.iter().find(|(first, last)| (*first..=*last).contains(&number));
-    span.map_or(number, |(_, last)| last.saturating_add(1))
-}
-
-fn count(spans: &[Span]) -> u32 {
-    spans.iter().fold(0, |sum, (first, last)| sum.saturating_add(last.saturating_sub(*first)).saturating_add(1))
 }
 
 /// What a cancel finds among tasks that have begun.
@@ -166,71 +130,11 @@ impl Array {
 }
 
 impl Progress {
-    /// The task of this number was cancelled before it began, and never became a job.
-    pub fn is_cancelled(&self, number: u32) -> bool {
-        has(&self.cancelled, number)
-    }
-
-    /// How a task that never became a job ended, and why; `None` while it may begin, and for one that has begun.
-    pub fn end_of(&self, number: u32) -> Option<(TaskOutcome, Option<EndCause>)> {
-        if self.is_cancelled(number) {
-            return Some((TaskOutcome::Cancelled, None));
-        }
-        self.rest.filter(|_| number >= self.begun)
-    }
-
-    /// Tasks below this number that have neither begun nor been cancelled.
-    pub(crate) fn waiting_below(&self, end: u32) -> u32 {
-        end.saturating_sub(self.begun).saturating_sub(count(&between(&self.cancelled, self.begun, end)))
-    }
-
-    /// The number of the task that begins once `more` others have begun.
-    pub(crate) fn number_after(&self, more: u32) -> u32 {
-        let mut number = self.begun.saturating_add(more);
-        for (first, last) in self.cancelled.iter().filter(|(_, last)| *last >= self.begun) {
-            if *first > number {
-                break;
-            }
-            number = number.saturating_add(last.saturating_sub(*first)).saturating_add(1);
-        }
-        number
-    }
-
-    fn cancel(&mut self, cancelled: Vec<Span>, stopping: Vec<Span>) {
-        self.count(TaskOutcome::Cancelled, count(&cancelled).saturating_sub(count(&self.cancelled)));
-        (self.cancelled, self.stopping) = (cancelled, stopping);
-        self.pass_cancelled();
-        if let Some(paced) = self.paced.as_mut().filter(|paced| paced.parents != 0) {
-            paced.due = true;
-        }
-    }
-
     fn note_cancelled_by(&mut self, user: UserId) {
         self.cancelled_by.retain(|known| *known != user);
         self.cancelled_by.push(user);
         let more = self.cancelled_by.len().saturating_sub(USERS);
         self.cancelled_by.drain(..more);
-    }
-
-    /// Keeps the next task, and the next one that waits for its peers, from being a cancelled one.
-    pub(crate) fn pass_cancelled(&mut self) {
-        self.begun = past(&self.cancelled, self.begun);
-        if let Some(paced) = &mut self.paced {
-            paced.freed = past(&self.cancelled, paced.freed);
-        }
-    }
-
-    /// What is wrong with the cancelled tasks.
-    pub(crate) fn wrong_cancelled(&self, array: &Array) -> Option<&'static str> {
-        let last = self.cancelled.last().map_or(0, |(_, last)| *last);
-        let freed = self.paced.map_or(self.begun, |paced| paced.freed);
-        if merged(self.cancelled.clone()) != self.cancelled || self.cancelled.len() > RANGES {
-            return Some("too many ranges, or they touch each other");
-        }
-        if !self.cancelled.is_empty() && last >= array.tasks() {
-            return Some("a task that the array does not have");
-        }
-        (self.is_cancelled(self.begun) || self.is_cancelled(freed)).then_some("the next task")
     }
 }
 
@@ -254,13 +158,6 @@ impl Job {
 }
 
 impl State {
-    /// Whether the id was set aside for the task of an array that was cancelled before it began.
-    pub fn is_cancelled_unbegun(&self, id: JobId) -> bool {
-        let Some((array, index)) = self.unbegun_task(id) else { return false };
-        let found = self.jobs.get(&array).and_then(|array| array.value.array());
-        found.is_some_and(|(array, progress)| array.nth_of(index).is_some_and(|number| progress.is_cancelled(number)))
-    }
-
     /// Looks for tasks with these numbers that have not ended.
     fn open_among(&self, array: JobId, begun: &[Span]) -> Option<Open> {
         let jobs = begun.iter().flat_map(|(first, last)| {
@@ -308,14 +205,5 @@ mod tests {
         assert_eq!(numbers(&[(9, 2)]), Err("array 17 has no task 9-2".to_owned()));
         assert_eq!(array.indexes_of(&[(1, 3), (53, 102)]), [(4, 4), (8, 8), (100, 100), (150, 199)]);
         assert_eq!(numbers(&[]), Err("ranges has 0 items, must have 1 to 64".to_owned()));
-    }
-
-    #[test]
-    fn the_next_tasks_are_those_beside_the_cancelled_ones() {
-        let mut progress = Progress { begun: 3, ..Progress::default() };
-        progress.cancel(vec![(3, 4), (6, 6), (9, 20)], Vec::new());
-        assert_eq!((progress.begun, progress.ended), (5, [0, 0, 15, 0, 0]));
-        assert_eq!([0, 1, 2, 3, 4].map(|more| progress.number_after(more)), [5, 7, 8, 21, 22]);
-        assert_eq!([5, 6, 7, 9, 22].map(|end| progress.waiting_below(end)), [0, 1, 1, 3, 4]);
     }
 }

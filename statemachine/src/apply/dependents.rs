@@ -1,8 +1,11 @@
-//! Dependencies: a job may wait for other jobs, its parents, to end. A child can only name existing jobs, so its id is
+//! Dependencies: a job may wait for other jobs, its parents, to end or to start. A child can only name existing jobs, so its id is
 //! higher than its parents' and there are no cycles.
 //!
-//! When a parent ends, a chore tells its children, one per step. A child whose last parent ended as required may start.
+//! When a parent starts or ends, a chore tells its children, one per step. A child whose last parent ended as required may start.
 //! A child whose parent ended otherwise is SKIPPED, which is an end that its own children are told of.
+//!
+//! A delay behind a start becomes a begin time of the child. From level 2 on a parent may be the task of an array that has
+//! not begun.
 
 use super::peers;
 use crate::command::{Code, Rejection};
@@ -10,7 +13,7 @@ use crate::ctx::Ctx;
 use crate::id::*;
 use crate::record::*;
 use crate::spec::{After, AfterKind, JobSpec};
-use crate::state::State;
+use crate::state::{Awaited, State};
 use crate::transition::By;
 
 /// Parents of one job: the bits of `Job::unmet`.
@@ -19,7 +22,7 @@ pub(super) const PARENTS: usize = 64;
 /// The state of a parent as one of its children sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Judged {
-    /// The parent has not ended.
+    /// The parent has not come so far.
     Open,
     Met,
     Never,
@@ -32,6 +35,8 @@ pub(super) struct Parents {
     pub failed: Option<JobId>,
     /// Arrays whose tasks the new array's tasks wait for one by one; `peers` checks them.
     pub paced: u64,
+    /// As in `Rare`.
+    pub delayed_wall_ms: i64,
 }
 
 /// Checks the parents of a new job; refuses one that is not known.
@@ -43,7 +48,7 @@ pub(super) fn judge(state: &State, spec: &JobSpec) -> Result<Parents, Rejection>
         }
         match judge_one(state, after) {
             Some(Judged::Open) => parents.unmet |= 1 << bit,
-            Some(Judged::Met) => {}
+            Some(Judged::Met) => parents.delayed_wall_ms = parents.delayed_wall_ms.max(delay_end_ms(state, after)),
             Some(Judged::Never) => parents.failed = parents.failed.or(Some(after.job)),
             None => {
                 let detail = format!("after[{bit}] names job {}, which does not exist", after.job);
@@ -56,24 +61,55 @@ pub(super) fn judge(state: &State, spec: &JobSpec) -> Result<Parents, Rejection>
 
 /// `None` for an unknown job, or one whose history was dropped.
 fn judge_one(state: &State, after: &After) -> Option<Judged> {
+    if !state.has_reached(Awaited::by(after)) {
+        // Below level 2 the task of an array is unknown until it begins.
+        return (state.meta.level >= 2 || state.jobs.contains(&after.job)).then_some(Judged::Open);
+    }
     let outcome = match state.jobs.get(&after.job) {
-        Some(job) => match &job.value.ended {
-            Some(end) => end.outcome,
-            None => return Some(Judged::Open),
-        },
-        None if state.is_cancelled_unbegun(after.job) => TaskOutcome::Cancelled,
-        None => state.ended_job(after.job)?.0,
+        Some(job) => job.value.ended.as_ref().map(|end| end.outcome),
+        None => {
+            let unbegun = state.end_of_unbegun(after.job).filter(|_| state.meta.level >= 2);
+            Some(unbegun.or_else(|| Some(state.ended_job(after.job)?.0))?)
+        }
     };
-    let succeeded = outcome == TaskOutcome::Succeeded;
-    let met = match after.kind {
-        AfterKind::Any => true,
-        AfterKind::Ok | AfterKind::Corr => succeeded,
-        AfterKind::NotOk => !succeeded,
-    };
-    Some(if met { Judged::Met } else { Judged::Never })
+    Some(if is_met(after.kind, outcome == Some(TaskOutcome::Succeeded)) { Judged::Met } else { Judged::Never })
 }
 
-/// Tells the children of ended parents, at most `steps` of them. Returns the steps that are left.
+fn is_met(kind: AfterKind, succeeded: bool) -> bool {
+    match kind {
+        AfterKind::Any | AfterKind::Started { .. } => true,
+        AfterKind::Ok | AfterKind::Corr => succeeded,
+        AfterKind::NotOk => !succeeded,
+    }
+}
+
+/// The wall time at which the delay behind the start of a parent ends; 0 = there is none, or it is over.
+fn delay_end_ms(state: &State, after: &After) -> i64 {
+    let Some(delay_ms) = after.kind.delay_ms().filter(|ms| *ms > 0) else { return 0 };
+    let end_ms = started_wall_ms(state, after.job).saturating_add_unsigned(delay_ms);
+    if end_ms > state.meta.wall_ms { end_ms } else { 0 }
+}
+
+/// When a parent started, or ended without a start. Where the state has no record of that, the earliest time by which it
+/// surely had: a delay may last longer, never less.
+fn started_wall_ms(state: &State, id: JobId) -> i64 {
+    let now_ms = state.meta.wall_ms;
+    let Some(job) = state.jobs.get(&id) else {
+        let bucket = state.ended_job(id).and_then(|(_, bucket)| state.buckets.get(&bucket));
+        return bucket.map_or(now_ms, |bucket| bucket.newest_wall_ms.min(now_ms));
+    };
+    let granted_ms = state.tasks.get(&TaskKey::only(id)).and_then(|task| match &task.value {
+        Task { attempts, .. } if !attempts.is_empty() => attempts.front().map(|first| first.granted_ms),
+        Task { phase: Phase::Leased { token }, .. } => state.leases.get(token).map(|lease| lease.value.taken_ms()),
+        _ => None,
+    });
+    match granted_ms {
+        Some(real_ms) => now_ms.saturating_sub_unsigned(state.meta.real_ms().saturating_sub(real_ms)),
+        None => job.value.ended.as_ref().map_or(now_ms, |end| end.wall_ms),
+    }
+}
+
+/// Tells the children of parents that have started or ended, at most `steps` of them. Returns the steps that are left.
 pub(super) fn resolve(state: &mut State, salt: u64, steps: u32) -> u32 {
     let mut left = steps;
     if state.index.ripe.is_empty() {
@@ -88,33 +124,63 @@ pub(super) fn resolve(state: &mut State, salt: u64, steps: u32) -> u32 {
     left
 }
 
-fn next_pair(state: &State) -> Option<(JobId, JobId)> {
+fn next_pair(state: &State) -> Option<(Awaited, JobId)> {
     let parent = *state.index.ripe.get_min()?;
     state.index.dependants.range((parent, JobId(0))..).next().copied().filter(|pair| pair.0 == parent)
 }
 
-/// A parent of this child ended: clears its bits, or ends the child as SKIPPED.
-fn tell_child(state: &mut State, ctx: &mut Ctx<'_>, parent: JobId, child: JobId) {
+/// A parent of this child started or ended: clears its bits, or ends the child as SKIPPED.
+fn tell_child(state: &mut State, ctx: &mut Ctx<'_>, parent: Awaited, child: JobId) {
     let Some(job) = state.jobs.get(&child) else { return };
-    let named = job.value.spec.after().iter().enumerate().filter(|(_, after)| after.job == parent);
+    let named = job.value.spec.after().iter().enumerate().filter(|(_, after)| Awaited::by(after) == parent);
     let mut met = 0u64;
-    let mut never = false;
+    let (mut never, mut delayed_ms) = (false, 0);
     for (bit, after) in named {
         met |= 1 << bit;
-        never |= judge_one(state, after) == Some(Judged::Never);
+        never |= match judge_one(state, after) {
+            Some(judged) => judged == Judged::Never,
+            // The task of an array that never began, and has left memory with it.
+            None => state.meta.level >= 2 && !is_met(after.kind, false),
+        };
+        delayed_ms = delayed_ms.max(delay_end_ms(state, after));
     }
     state.change_job(ctx, child, |state, ctx| {
         state.jobs.update(&child, |job| {
             job.value.unmet &= !met;
             job.value.holds.after = job.value.unmet != 0;
+            job.value.delay(delayed_ms);
         });
         if never {
-            state.end_unstarted(ctx, TaskKey::only(child), By::Skip, Some(EndCause::Parent(parent)));
+            state.end_unstarted(ctx, TaskKey::only(child), By::Skip, Some(EndCause::Parent(parent.job)));
         }
     });
 }
 
+impl State {
+    /// Whether the start or end of a parent has come. A job has started with its first lease, an array with its last
+    /// task, and each with its end.
+    pub(crate) fn has_reached(&self, Awaited { job: id, is_end }: Awaited) -> bool {
+        let Some(job) = self.jobs.get(&id).map(|job| &job.value) else {
+            return self.unbegun_task(id).is_none() || self.end_of_unbegun(id).is_some();
+        };
+        let has_started = || match job.array() {
+            Some((array, progress)) => progress.left(array) == 0,
+            None => self.tasks.get(&TaskKey::only(id)).is_some_and(|task| task.value.attempt > 0),
+        };
+        job.ended.is_some() || !is_end && has_started()
+    }
+}
+
 impl Job {
+    /// Keeps the job from starting before this wall time, which is to come; 0 = no time.
+    pub(super) fn delay(&mut self, until_wall_ms: i64) {
+        if until_wall_ms != 0 {
+            let rare = self.rare.get_or_insert_default();
+            rare.delayed_wall_ms = rare.delayed_wall_ms.max(until_wall_ms);
+            self.holds.begin = true;
+        }
+    }
+
     /// The parents that the job still waits for.
     pub fn waits_for(&self) -> impl Iterator<Item = &After> + '_ {
         let open = |(bit, _): &(usize, &After)| self.ended.is_none() && self.unmet & (1 << bit) != 0;

@@ -2,17 +2,18 @@
 //! the queue. Each accepts a job that is already in that state and changes nothing.
 //!
 //! Hold: a running job goes on, and is held when it returns to the queue. A held array starts no task, and none of its
-//! tasks starts again.
+//! tasks starts again. The task of an array that has not begun is held and released as by `hold_tasks`.
 //!
 //! Release ends the user's hold, the hold after too many excused attempts (their count starts anew), and the hold of a
-//! restore (the user thereby confirms that no old attempt runs). The hold for an orphan ends by itself.
+//! restore (the user thereby confirms that no old attempt runs). The hold for an orphan ends by itself. Of an array
+//! it also releases the tasks that were held before they began.
 //!
 //! Requeue ends a running attempt as PREEMPTED and cuts a backoff short. It refuses ALREADY_DECIDED if the attempt has
 //! a verdict, and CONFLICT for an array.
 //!
 //! All refuse NOT_FOUND, ALREADY_ENDED, NOT_OWNER.
 
-use super::owned;
+use super::{hold_tasks, owned};
 use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, DONE};
 use crate::id::*;
@@ -21,7 +22,15 @@ use crate::record::*;
 use crate::state::State;
 use crate::transition::{self, By};
 
+/// The array and index of a task that is no job and may still start. Below level 2 it can't be named.
+fn waiting_task(state: &State, id: JobId) -> Option<(JobId, u32)> {
+    state.unbegun_task(id).filter(|_| state.meta.level >= 2 && state.end_of_unbegun(id).is_none())
+}
+
 pub(super) fn hold(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
+    if let Some((array, index)) = waiting_task(state, id) {
+        return hold_tasks::apply(state, ctx, array, &[(index, index)], true);
+    }
     if !owned::live_job(state, ctx, id)?.holds.user {
         state.change_job(ctx, id, |state, _| state.jobs.update(&id, |job| job.value.holds.user = true));
     }
@@ -29,13 +38,20 @@ pub(super) fn hold(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Re
 }
 
 pub(super) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
-    let holds = owned::live_job(state, ctx, id)?.holds;
-    if holds.user || holds.launch || holds.restore {
+    if let Some((array, index)) = waiting_task(state, id) {
+        return hold_tasks::apply(state, ctx, array, &[(index, index)], false);
+    }
+    let job = owned::live_job(state, ctx, id)?;
+    let (holds, has_held) = (job.holds, job.array().is_some_and(|(_, progress)| !progress.held.is_empty()));
+    if holds.user || holds.launch || holds.restore || has_held {
         state.change_job(ctx, id, |state, _| {
             state.jobs.update(&id, |job| {
                 job.value.holds.user = false;
                 job.value.holds.launch = false;
                 job.value.holds.restore = false;
+                if let Some(progress) = job.value.progress_mut() {
+                    progress.release(&[(0, u32::MAX)]);
+                }
             });
             state.tasks.update(&TaskKey::only(id), |task| task.value.excused_in_row = 0);
         });
@@ -44,6 +60,10 @@ pub(super) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
 }
 
 pub(super) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
+    if let Some((array, _)) = waiting_task(state, id) {
+        // It has its place in the queue.
+        return owned::live_job(state, ctx, array).and(DONE);
+    }
     if owned::live_job(state, ctx, id)?.array().is_some() {
         let detail = format!("job {id} is an array: requeue those of its tasks that run");
         return Err(Rejection::new(Code::Conflict, detail));

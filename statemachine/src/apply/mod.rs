@@ -14,6 +14,7 @@ mod dependents;
 mod gpu_admin;
 mod gpu_health;
 mod hold;
+mod hold_tasks;
 mod invitation;
 mod lease_due;
 mod license;
@@ -208,6 +209,7 @@ impl State {
             Command::Invite(invite) => invitation::invite(self, invite),
             Command::Accept(accept) => invitation::accept(self, accept),
             Command::CancelTasks { array, ranges } => cancel_tasks::apply(self, ctx, *array, ranges),
+            Command::HoldTasks { array, ranges, held } => hold_tasks::apply(self, ctx, *array, ranges, *held),
             Command::SetPerson { name, role } => people::set(self, ctx, name, *role),
             Command::CreateToken(create) => people::create_token(self, ctx, create),
             Command::RevokeToken { name } => people::revoke_token(self, ctx, name),

@@ -17,8 +17,8 @@ pub(super) fn live_job<'a>(state: &'a State, ctx: &Ctx<'_>, id: JobId) -> Result
     let job = match state.jobs.get(&id) {
         Some(job) => &job.value,
         None => {
-            if state.is_cancelled_unbegun(id) {
-                return Err(ended(TaskOutcome::Cancelled));
+            if let Some(outcome) = state.end_of_unbegun(id).filter(|_| state.meta.level >= 2) {
+                return Err(ended(outcome));
             }
             if let Some((array, index)) = state.unbegun_task(id) {
                 let detail = format!("task {index} of array {array} has not started: the array alone can be changed");

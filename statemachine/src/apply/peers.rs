@@ -16,10 +16,11 @@ use crate::transition::By;
 enum Next {
     /// No such task is left.
     Over,
-    Free,
-    /// A peer has not ended, or earlier tasks of the array have not begun.
+    /// The task of this number may start.
+    Free(u32),
+    /// A peer has not ended, earlier tasks of the array have not begun, or all that are left are held.
     Wait,
-    Skip(JobId),
+    Skip(u32, JobId),
 }
 
 /// The parents that a new array waits for task by task, as bits; refuses one with other indexes.
@@ -71,7 +72,7 @@ pub(super) fn look(state: &mut State, salt: u64, steps: u32) -> u32 {
     while let (true, Some(array)) = (left > 0, state.index.pacing.get_min().copied()) {
         left -= 1;
         let next = next_of(state, array);
-        if let Next::Skip(peer) = next {
+        if let Next::Skip(_, peer) = next {
             skip(state, &mut ctx, array, peer);
         }
         state.change_job(&mut ctx, array, |state, _| {
@@ -79,11 +80,11 @@ pub(super) fn look(state: &mut State, salt: u64, steps: u32) -> u32 {
                 let Some(progress) = job.value.progress_mut() else { return };
                 let Some(paced) = progress.paced.as_mut() else { return };
                 match next {
-                    Next::Free | Next::Skip(_) => paced.freed = paced.freed.saturating_add(1),
+                    Next::Free(nth) | Next::Skip(nth, _) => paced.freed = nth.saturating_add(1),
                     Next::Wait => paced.due = false,
                     Next::Over => *paced = Paced { parents: 0, due: false, ..*paced },
                 }
-                progress.pass_cancelled();
+                progress.pass_gaps();
             });
         });
     }
@@ -95,7 +96,10 @@ fn next_of(state: &State, id: JobId) -> Next {
     let Some(job) = state.jobs.get(&id).map(|job| &job.value) else { return Next::Wait };
     let Some((array, progress)) = job.array() else { return Next::Wait };
     let freed = progress.paced.map(|paced| paced.freed).filter(|_| progress.left(array) > 0);
-    let Some(nth) = freed.filter(|nth| *nth < array.tasks()) else { return Next::Over };
+    let Some(nth) = freed.filter(|nth| *nth < array.tasks()) else {
+        // Held tasks are looked at once they are released.
+        return if freed.is_some() && !progress.held.is_empty() { Next::Wait } else { Next::Over };
+    };
     let mut failed = None;
     for parent in job.peers() {
         match state.outcome_of_task(parent, nth) {
@@ -105,8 +109,8 @@ fn next_of(state: &State, id: JobId) -> Next {
         }
     }
     match failed {
-        None => Next::Free,
-        Some(peer) if nth == progress.begun => Next::Skip(peer),
+        None => Next::Free(nth),
+        Some(peer) if nth == progress.next_number() => Next::Skip(nth, peer),
         Some(_) => Next::Wait,
     }
 }
@@ -115,7 +119,7 @@ fn next_of(state: &State, id: JobId) -> Next {
 fn skip(state: &mut State, ctx: &mut Ctx<'_>, array: JobId, peer: JobId) {
     let next = state.jobs.get(&array).and_then(|job| {
         let (array, progress) = job.value.array()?;
-        array.index_of(progress.begun)
+        array.index_of(progress.next_number())
     });
     let key = next.map(|index| TaskKey { job: array, index });
     let Some((id, job)) = key.and_then(|key| state.next_element(key)) else { return };
@@ -139,7 +143,7 @@ impl Job {
 impl Progress {
     /// All tasks that may start have begun; the next one waits for its peers.
     pub fn waits_for_peers(&self) -> bool {
-        self.paced.is_some_and(|paced| paced.parents != 0 && paced.freed <= self.begun)
+        self.paced.is_some_and(|paced| paced.parents != 0 && paced.freed <= self.next_number())
     }
 }
 
@@ -156,7 +160,7 @@ impl State {
         // The task never became a job, or its history was dropped.
         match self.jobs.get(&array).and_then(|job| job.value.array()) {
             Some((_, progress)) if progress.is_cancelled(nth) => Some(TaskOutcome::Cancelled),
-            Some((_, Progress { rest: None, begun, .. })) if nth >= *begun => None,
+            Some((_, progress)) if progress.rest.is_none() && progress.is_unbegun(nth) => None,
             Some((_, Progress { rest: Some((outcome, _)), .. })) => Some(*outcome),
             _ => Some(TaskOutcome::Skipped),
         }

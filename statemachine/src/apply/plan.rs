@@ -126,7 +126,7 @@ pub(super) fn waiting_job(state: &State, key: TaskKey) -> Result<&Job, Rejection
         None => return Err(gone("starts no more of its tasks now")),
     }
     if let Some((_, progress)) = job.array() {
-        if state.has_orphan(key.job.nth_task(progress.begun)) {
+        if state.has_orphan(key.job.nth_task(progress.next_number())) {
             return Err(gone("an attempt of its next task runs without a lease"));
         }
         if u64::try_from(state.jobs.len()).unwrap_or(u64::MAX) >= state.meta.settings.live_jobs {

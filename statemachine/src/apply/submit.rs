@@ -71,7 +71,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
     state.keep_to_directory(&mut spec.shape, &submit.body);
     let paced = (parents.paced != 0).then_some(Paced { parents: parents.paced, freed: 0, due: true });
     let progress = Progress { paced, ..Progress::default() };
-    let job = Job {
+    let mut job = Job {
         spec,
         tenant,
         user: state.intern_user(ctx.actor),
@@ -93,6 +93,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
         ended: None,
         unmet: parents.unmet,
     };
+    job.delay(parents.delayed_wall_ms);
     state.count_submitted(tenant);
     ctx.tell(Change::JobSubmitted { job: id });
     let bytes = u64::try_from(submit.body.size()).unwrap_or(u64::MAX);
@@ -395,6 +396,9 @@ fn check_parents(wrong: &mut Wrong, after: &[After]) {
     if after.len() > dependents::PARENTS {
         wrong.push(format!("after names {} jobs, the limit is {}", after.len(), dependents::PARENTS));
         return;
+    }
+    if let Some(delay_ms) = after.iter().filter_map(|after| after.kind.delay_ms()).find(|ms| *ms > MAX_LIMIT_MS) {
+        wrong.push(format!("after has a delay of {delay_ms} ms, the limit is {MAX_LIMIT_MS}"));
     }
     let mut seen = BTreeSet::new();
     if let Some(twice) = after.iter().find(|after| !seen.insert(**after)) {

@@ -1,5 +1,6 @@
 //! UpdateJob: changes the time limit of a job that has not ended, or its place in the queue. The machines of a running
-//! attempt are told. For an array this applies to tasks that start later.
+//! attempt are told. For an array this applies to tasks that start later. An array can also get another limit on
+//! its open tasks; a lower one ends none of them.
 //!
 //! Starts of other jobs are planned by the limits of those that run. So in a secure cluster it takes an operator to give a
 //! running job more time, who may go beyond the tenant's longest limit.
@@ -30,9 +31,16 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
         spec.limit_ms = another_limit(state, ctx.actor, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
     }
     reorder(state, job.tenant, &update.order, &mut spec)?;
+    if let Some(most) = update.array_limit {
+        let Some(array) = spec.terms.as_mut().and_then(|terms| terms.array.as_mut()) else {
+            return Err(Rejection::new(Code::InvalidSpec, format!("array_limit is {most}, and job {id} is no array")));
+        };
+        array.throttle = most;
+    }
     if spec == job.spec {
         return DONE;
     }
+    let most_open = spec.array().map_or(0, |array| array.most_open(&state.meta.settings));
     state.change_job(ctx, id, |state, ctx| {
         state.jobs.update(&id, |job| {
             let limit_ms = spec.limit_ms;
@@ -44,6 +52,9 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
             };
             let times = changed.map_or(0, |it| it.times).saturating_add(1);
             *changed = Some(Changed { rev: ctx.rev, times, former_limit_ms });
+            if let Some(progress) = job.value.progress_mut() {
+                progress.surplus = progress.open.saturating_sub(most_open);
+            }
         });
         // Marks the lease as changed: planners look only at changed leases, and this one's end has moved.
         token.and_then(|token| state.leases.update(&token, |_| ()));

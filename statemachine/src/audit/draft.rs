@@ -90,6 +90,10 @@ impl Draft {
             Command::CancelTasks { array, ranges } => {
                 (job_of_other(state, actor, *array)?, format!("tasks {} cancelled", indexes(ranges)))
             }
+            Command::HoldTasks { array, ranges, held } => {
+                let what = if *held { "held" } else { "released" };
+                (job_of_other(state, actor, *array)?, format!("tasks {} {what}", indexes(ranges)))
+            }
             Command::Hold { job } => (job_of_other(state, actor, *job)?, "held".to_owned()),
             Command::Release { job } => (job_of_other(state, actor, *job)?, "released".to_owned()),
             Command::Requeue { job } => (job_of_other(state, actor, *job)?, "sent back to the queue".to_owned()),
@@ -168,6 +172,7 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
         priority.map(|priority| format!("priority {} -> {priority}", before.priority)),
         class.as_ref().map(|class| format!("priority class \"{class}\"")),
         nice.map(|nice| format!("nice {} -> {nice}", before.nice())),
+        update.array_limit.zip(before.array()).map(|(most, array)| format!("array limit {} -> {most}", array.throttle)),
     ];
     let told: Vec<String> = changes.into_iter().flatten().collect();
     (!told.is_empty()).then(|| told.join(", "))

@@ -111,6 +111,11 @@ pub const FIELDS: &[Field] = &[
     Field { number: 82, of: "Consumption", name: "oom_killed", level: 2 },
     Field { number: 83, of: "Node", name: "linked", level: 2 },
     Field { number: 84, of: "RegisterNode", name: "linked", level: 2 },
+    Field { number: 85, of: "Progress", name: "held", level: 2 },
+    Field { number: 86, of: "Progress", name: "released", level: 2 },
+    Field { number: 87, of: "Progress", name: "surplus", level: 2 },
+    Field { number: 88, of: "UpdateJob", name: "array_limit", level: 2 },
+    Field { number: 89, of: "Rare", name: "delayed_wall_ms", level: 2 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -123,8 +123,11 @@ fn machines(shape: &Shape) -> Value {
 }
 
 fn after(parents: &[After]) -> Value {
-    let parents: Vec<Value> =
-        parents.iter().map(|after| json!({ "kind": after.kind.name(), "job_id": after.job.0 })).collect();
+    let one = |after: &After| match after.kind.delay_ms() {
+        None => json!({ "kind": after.kind.name(), "job_id": after.job.0 }),
+        Some(delay_ms) => json!({ "kind": after.kind.name(), "job_id": after.job.0, "delay_ms": delay_ms }),
+    };
+    let parents: Vec<Value> = parents.iter().map(one).collect();
     if parents.is_empty() { Value::Null } else { Value::Array(parents) }
 }
 

@@ -73,7 +73,7 @@ impl Service {
 impl State {
     /// Whether the job has never had an attempt, and is no task of an array.
     fn is_unstarted(&self, id: JobId, job: &Job) -> bool {
-        let has_begun = job.array().is_some_and(|(_, progress)| progress.begun > 0);
+        let has_begun = job.array().is_some_and(|(_, progress)| progress.has_begun());
         let had_attempt = self.tasks.get(&TaskKey::only(id)).is_some_and(|task| task.value.attempt > 0);
         !has_begun && !had_attempt && job.element().is_none()
     }
@@ -81,9 +81,11 @@ impl State {
     /// How long the job has waited for its first start; `None` after that, and while it is on hold.
     fn first_wait_ms(&self, id: JobId) -> Option<(TenantId, u64)> {
         let job = &self.jobs.get(&id)?.value;
-        let is_paced = job.array().and_then(|(_, progress)| progress.paced).is_some_and(|paced| paced.freed == 0);
+        let is_kept = job.array().is_some_and(|(array, progress)| {
+            progress.has_only_held(array) || progress.paced.is_some_and(|paced| paced.freed <= progress.next_number())
+        });
         let ms = u64::try_from(self.meta.wall_ms.saturating_sub(job.eligible_wall_ms())).unwrap_or(0);
-        (self.is_unstarted(id, job) && !job.holds.any() && !is_paced).then_some((job.tenant, ms))
+        (self.is_unstarted(id, job) && !job.holds.any() && !is_kept).then_some((job.tenant, ms))
     }
 
     /// Notes that the job's last hold has ended.

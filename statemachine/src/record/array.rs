@@ -60,13 +60,14 @@ pub enum ArrayRole {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
-    /// The number of the next task, from 0: all before it have become jobs or were cancelled.
+    /// The number of the first task, from 0, whose turn has not come: all before it have become jobs, or are in
+    /// `cancelled`, `held` or `released`.
     pub begun: u32,
     /// Begun tasks that have not ended.
     pub open: u32,
     /// Ended tasks by outcome, in the order of `TaskOutcome`; includes `rest`.
     pub ended: [u32; 5],
-    /// Set if the tasks after `begun` ended without a start: how, and why.
+    /// Set if the tasks that were left ended without a start: how, and why.
     pub rest: Option<(TaskOutcome, Option<EndCause>)>,
     /// The first task that a cancel has not reached yet; `None` = no sweep is under way.
     pub sweep: Option<JobId>,
@@ -83,13 +84,15 @@ pub struct Progress {
     /// The users who cancelled some of its tasks, the newest last, at most 8.
     #[serde(with = "Grown::<44>")]
     pub cancelled_by: Vec<UserId>,
-}
-
-impl Progress {
-    /// Tasks that may still start.
-    pub fn left(&self, array: &Array) -> u32 {
-        if self.rest.is_some() { 0 } else { self.waiting_below(array.tasks()) }
-    }
+    /// Tasks that have not begun and are held one by one, as in `cancelled`.
+    #[serde(with = "Grown::<85>")]
+    pub held: Vec<(u32, u32)>,
+    /// Tasks before `begun` that were held, and may start now.
+    #[serde(with = "Grown::<86>")]
+    pub released: Vec<(u32, u32)>,
+    /// Open tasks beyond the array's limit, which was lowered after they had begun.
+    #[serde(with = "Grown::<87>")]
+    pub surplus: u32,
 }
 
 /// How many of an array's tasks may start, as tasks of other arrays succeed.
@@ -97,7 +100,7 @@ impl Progress {
 pub struct Paced {
     /// The arrays it waits for, as bits of `spec.after`; 0 = all tasks are free.
     pub parents: u64,
-    /// Number of tasks that may start or were skipped: the first ones.
+    /// Tasks before this number may start or were skipped, but for those that are held.
     pub freed: u32,
     /// A chore has to check whether more tasks are free.
     pub due: bool,

@@ -39,6 +39,9 @@ pub struct Rare {
     /// When its last hold before its first start ended; 0 = it had none.
     #[serde(with = "Grown::<78>")]
     pub eligible_wall_ms: i64,
+    /// The job does not start before this wall time, by the delays behind the starts of its parents; 0 = it has none.
+    #[serde(with = "Grown::<89>")]
+    pub delayed_wall_ms: i64,
 }
 
 impl Job {
@@ -50,6 +53,12 @@ impl Job {
     /// From when on nothing but the queue kept it from its first start.
     pub fn eligible_wall_ms(&self) -> i64 {
         self.rare.as_ref().map(|rare| rare.eligible_wall_ms).filter(|ms| *ms != 0).unwrap_or(self.submitted_wall_ms)
+    }
+
+    /// The wall time before which it does not start: its own begin time, or the end of a delay behind a parent's start.
+    pub fn not_before_wall_ms(&self) -> i64 {
+        let delayed_ms = self.rare.as_ref().map(|rare| rare.delayed_wall_ms).filter(|ms| *ms != 0);
+        self.spec.begin_wall_ms().max(delayed_ms.unwrap_or(i64::MIN))
     }
 
     /// For an array: its tasks and their progress.
@@ -86,7 +95,7 @@ pub struct Holds {
     pub user: bool,
     /// The job's begin time has not come.
     pub begin: bool,
-    /// A parent of the job has not ended.
+    /// A parent of the job has not ended, or not started.
     pub after: bool,
     /// The cluster was restored from a backup: an attempt that the backup does not know may still run.
     pub restore: bool,

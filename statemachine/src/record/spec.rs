@@ -1,4 +1,4 @@
-//! What a user asks for when submitting a job. Afterwards only the time limit and the place in the queue can change.
+//! What a user asks for when submitting a job. Afterwards only its limits and the place in the queue can change.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ pub struct Terms {
     pub begin_wall_ms: i64,
     /// The job ends by this wall time, or is cancelled instead of started; 0 = none.
     pub deadline_wall_ms: i64,
-    /// The job starts after these jobs have ended; at most 64.
+    /// The job starts after these jobs have ended, or started; at most 64.
     pub after: Vec<After>,
     /// The job's priority class; empty = none.
     pub class: String,
@@ -100,6 +100,8 @@ pub enum AfterKind {
     NotOk,
     /// For arrays, task by task: the parent's task of the same index SUCCEEDED. For a plain parent the same as `Ok`.
     Corr,
+    /// So long ago the parent got its first machines, or ended without; of an array all tasks. Needs feature level 2.
+    Started { delay_ms: u64 },
 }
 
 impl AfterKind {
@@ -109,7 +111,13 @@ impl AfterKind {
             AfterKind::Any => "afterany",
             AfterKind::NotOk => "afternotok",
             AfterKind::Corr => "aftercorr",
+            AfterKind::Started { .. } => "after",
         }
+    }
+
+    /// The time that must pass after the parent's start; `None` = it is about the parent's end.
+    pub fn delay_ms(self) -> Option<u64> {
+        if let AfterKind::Started { delay_ms } = self { Some(delay_ms) } else { None }
     }
 }
 

@@ -420,6 +420,7 @@ fn log_entries_are_encoded_as_they_were() {
         ("devices", devices::told()),
         ("devices.linked", devices::told_linked()),
         ("updates", updates::told()),
+        ("update_job.array_limit", updates::array_limit()),
         ("accounts", accounts::told()),
     ] {
         let entry = Entry { level: 2, clock_ms: 1, wall_ms: 2, salt: 3, cmds };

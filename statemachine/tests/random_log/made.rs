@@ -27,7 +27,14 @@ pub fn some_terms(state: &State, jobs: &[JobId], terms: u8) -> Option<Box<Terms>
         return None;
     }
     let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::NotOk, AfterKind::Corr];
-    let after = |nth: u8| Some(After { kind: kinds[usize::from(nth) % 4], job: pick(jobs, nth)? });
+    let after = |nth: u8| {
+        let started = AfterKind::Started { delay_ms: u64::from(nth % 2) * 30_000 };
+        let job = pick(jobs, nth)?;
+        // Of arrays some name a task, which may not have begun.
+        let is_task = nth % 3 == 1 && state.jobs.get(&job)?.value.array().is_some();
+        let kind = if nth % 5 == 1 { started } else { kinds[usize::from(nth) % 4] };
+        Some(After { kind, job: if is_task { job.nth_task(1) } else { job } })
+    };
     let mut parents: Vec<After> = [after(terms), after(terms / 3)].into_iter().flatten().collect();
     parents.truncate(usize::from(terms % 3));
     if terms == 255 {
@@ -40,6 +47,15 @@ pub fn some_terms(state: &State, jobs: &[JobId], terms: u8) -> Option<Box<Terms>
     let reservation = if terms % 8 == 3 { window_name(terms / 16).to_owned() } else { String::new() };
     let nice = [0, 0, -7, 300][usize::from(terms / 2 % 4)];
     Some(Box::new(Terms { begin_wall_ms, deadline_wall_ms, after: parents, reservation, nice, ..Terms::default() }))
+}
+
+/// Holds or releases some tasks of an array, whose indexes are 0 and from 5 on.
+pub fn some_held(array: JobId, nth: u8, held: bool) -> Command {
+    match nth % 5 {
+        0 if held => Command::Hold { job: array.nth_task(u32::from(nth % 3)) },
+        0 => Command::Release { job: array.nth_task(u32::from(nth % 3)) },
+        _ => Command::HoldTasks { array, ranges: vec![(5 * u32::from(nth % 2), 5 + u32::from(nth % 7))], held },
+    }
 }
 
 pub fn twist_plan(places: &mut [Place], twist: u8) {

@@ -106,6 +106,9 @@ fn acts_on_the_jobs_of_others_are_told_and_those_on_the_own_are_not() {
         Command::UpdateJob(UpdateJob { job, limit_ms: Some(3_600_000), ..UpdateJob::default() }),
     );
     accepted(&mut world, "oscar", Command::CancelTasks { array, ranges: vec![(0, 3), (5, 5)] });
+    accepted(&mut world, "oscar", Command::HoldTasks { array, ranges: vec![(6, 7)], held: true });
+    let limit = UpdateJob { job: array, array_limit: Some(2), ..UpdateJob::default() };
+    accepted(&mut world, "oscar", Command::UpdateJob(limit));
     let task = JobId(array.0 + 9);
     accepted(&mut world, "oscar", Command::Cancel { job: task });
     assert_eq!(World::code(&world.run_as("bob", None, Command::Cancel { job })), Some(Code::NotOwner));
@@ -114,6 +117,8 @@ fn acts_on_the_jobs_of_others_are_told_and_those_on_the_own_are_not() {
         format!("oscar: job {job} of ada: released"),
         format!("oscar: job {job} of ada: time limit none -> 1 h"),
         format!("oscar: job {array} of ada: tasks 0-3,5 cancelled"),
+        format!("oscar: job {array} of ada: tasks 6-7 held"),
+        format!("oscar: job {array} of ada: array limit 0 -> 2"),
         format!("oscar: job {task} of ada: cancelled"),
     ];
     assert_eq!(told(&world, before), wanted, "a refused command changes nothing, its replica tells of it");

@@ -7,7 +7,7 @@ use statemachine::settings::Settings;
 use statemachine::spec::{After, AfterKind, Terms};
 use statemachine::*;
 
-fn array(ranges: &[(u32, u32)], after: &[(AfterKind, JobId)]) -> SubmitJob {
+pub fn array(ranges: &[(u32, u32)], after: &[(AfterKind, JobId)]) -> SubmitJob {
     let mut job = one_gpu();
     let array = Some(Array { ranges: ranges.to_vec(), throttle: 0 });
     let after = after.iter().map(|(kind, job)| After { kind: *kind, job: *job }).collect();
@@ -15,15 +15,15 @@ fn array(ranges: &[(u32, u32)], after: &[(AfterKind, JobId)]) -> SubmitJob {
     job
 }
 
-fn progress(world: &World, id: JobId) -> Progress {
+pub fn progress(world: &World, id: JobId) -> Progress {
     world.state.jobs.get(&id).and_then(|job| job.value.array()).expect("an array").1.clone()
 }
 
-fn cancel(world: &mut World, array: JobId, ranges: &[(u32, u32)]) -> Result<(), (Code, String)> {
+pub fn cancel(world: &mut World, array: JobId, ranges: &[(u32, u32)]) -> Result<(), (Code, String)> {
     answer(world.run(Command::CancelTasks { array, ranges: ranges.to_vec() }))
 }
 
-fn answer(outcome: Outcome) -> Result<(), (Code, String)> {
+pub fn answer(outcome: Outcome) -> Result<(), (Code, String)> {
     match outcome {
         Outcome::Done(_) => Ok(()),
         Outcome::Rejected(no) => Err((no.code, no.detail)),
@@ -32,12 +32,12 @@ fn answer(outcome: Outcome) -> Result<(), (Code, String)> {
 }
 
 /// Starts the array's next task.
-fn start(world: &mut World, id: JobId, node: NodeId) -> (JobId, Token) {
+pub fn start(world: &mut World, id: JobId, node: NodeId) -> (JobId, Token) {
     let token = world.place(id, &[node]).expect("it fits");
     (world.state.leases.get(&token).expect("a lease").value.task.job, token)
 }
 
-fn end(world: &mut World, node: NodeId, token: Token, code: i32) {
+pub fn end(world: &mut World, node: NodeId, token: Token, code: i32) {
     world.report(node, token, ended(0, 1, code)).expect("a live part");
 }
 

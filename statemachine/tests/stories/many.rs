@@ -18,7 +18,7 @@ fn update(world: &mut World, user: &str, update: UpdateJob) -> Result<(), Code> 
 }
 
 fn reorder(world: &mut World, job: JobId, order: NewOrder) -> Result<(), Code> {
-    update(world, "ada", UpdateJob { job, limit_ms: None, order })
+    update(world, "ada", UpdateJob { job, order, ..UpdateJob::default() })
 }
 
 /// The jobs in the queue, with the revisions of their keys.

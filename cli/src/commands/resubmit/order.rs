@@ -39,7 +39,7 @@ impl Parent {
             // Only arrays with the same indexes go task by task.
             let differs = self.index.is_none() && !own.is_empty() && !new.tasks.is_empty() && new.tasks != own;
             let kind = if differs && self.after.kind == "aftercorr" { "afterok" } else { &self.after.kind };
-            Some(v1::After { kind: kind.to_owned(), job_id: id(new)? })
+            Some(v1::After { kind: kind.to_owned(), job_id: id(new)?, ..self.after })
         };
         news.iter().filter(|new| new.of == self.id).filter_map(after).collect()
     }
@@ -69,7 +69,7 @@ pub fn next<'a>(left: &mut Vec<(&'a Old, Vec<Parent>)>) -> Option<(&'a Old, Vec<
 
 /// `afterok:12,afterany:13`.
 pub fn typed(after: &[v1::After]) -> String {
-    after.iter().map(|after| format!("{}:{}", after.kind, after.job_id)).collect::<Vec<_>>().join(",")
+    after.iter().map(crate::words::parent).collect::<Vec<_>>().join(",")
 }
 
 #[cfg(test)]
@@ -81,12 +81,16 @@ mod tests {
         let tasks = |first, last| vec![v1::IndexRange { first, last }];
         let news = [New { of: 17, id: 90, tasks: tasks(4, 6) }, New { of: 17, id: 94, tasks: tasks(9, 9) }];
         let waits = |id, index| {
-            typed(&Parent { after: v1::After { kind: "afterok".into(), job_id: 1 }, id, index }.among(&news, &[]))
+            typed(
+                &Parent { after: v1::After { kind: "afterok".into(), job_id: 1, delay_ms: 0 }, id, index }
+                    .among(&news, &[]),
+            )
         };
         assert_eq!(waits(17, None), "afterok:90,afterok:94");
         assert_eq!(waits(17, Some(5)), "afterok:92");
         assert_eq!([waits(17, Some(7)), waits(16, None)], ["", ""]);
-        let each = Parent { after: v1::After { kind: "aftercorr".into(), job_id: 17 }, id: 17, index: None };
+        let each =
+            Parent { after: v1::After { kind: "aftercorr".into(), job_id: 17, delay_ms: 0 }, id: 17, index: None };
         let waits = |own: &[v1::IndexRange]| typed(&each.among(&news[..1], own));
         assert_eq!([waits(&tasks(4, 6)), waits(&tasks(4, 7))], ["aftercorr:90", "afterok:90"]);
     }

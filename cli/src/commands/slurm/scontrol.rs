@@ -12,7 +12,7 @@ use crate::Global;
 use crate::array::all_indexes;
 use crate::connect::{client, runtime, user};
 use crate::exit::Failure;
-use crate::selectors::{Found, Target, Word};
+use crate::selectors::{Found, Steer, Target, Word};
 use crate::slurm::fault::Fault;
 use crate::slurm::found::{self, Named, Sought};
 use crate::slurm::getopt::{Line, Program};
@@ -40,8 +40,9 @@ pub static PROGRAM: Program = Program {
     name: "scontrol",
     operands: " COMMAND",
     about: "\
-show job|node|partition [NAME], show config, show hostnames|hostlist [LIST], requeue|hold|release JOB,
-update JobId=JOB TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME, write batch_script JOB [FILE], ping and version.",
+show job|node|partition [NAME], show config, show hostnames|hostlist [LIST], requeue|requeuehold|hold|release JOB,
+update JobId=JOB TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME|ArrayTaskThrottle=N,
+write batch_script JOB [FILE], ping and version.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters")],
     variables: &[],
@@ -62,7 +63,11 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
             println!("Slurmctld(primary) at {} is UP", status.leader_addr);
         }
         "show" => show_something(&line, rest, global)?,
-        "requeue" | "hold" | "uhold" | "release" => steer(&command, rest, global)?,
+        "hold" | "uhold" => steer(Steer::Hold, rest, global)?,
+        "release" => steer(Steer::Release, rest, global)?,
+        "requeue" => steer(Steer::Requeue, rest, global)?,
+        // Held first, or it could start again in between.
+        "requeuehold" => [Steer::Hold, Steer::Requeue].into_iter().try_for_each(|how| steer(how, rest, global))?,
         "update" => update(rest, global)?,
         "write" if rest.first().is_some_and(|what| "batch_script".starts_with(*what)) => {
             write_script(&rest[1..], global)?;
@@ -155,38 +160,40 @@ async fn jobs(client: &Client, names: &str, details: bool) -> Result<Vec<Record>
     Ok(seen.iter().map(|seen| show::job(seen, details)).collect())
 }
 
-/// The job ids of `17,18_5,19_[1-3]`. `verb`: the command of Ares that does the same.
-async fn ids(client: &Client, list: &str, verb: &str) -> Result<Vec<u64>, Fault> {
+/// The job ids of `17,18_5,19_[1-3]`. `how`: it is done at once to ranges of tasks that have not started, which have no ids
+/// then; `None` for an update.
+async fn ids(client: &Client, list: &str, how: Option<Steer>) -> Result<Vec<u64>, Fault> {
     let wrong = |word: &str| Fault::new(format!("Invalid job id specified: {word}"));
-    let mut ids = Vec::new();
-    for Named { id, indexes, .. } in Named::read_all(list).map_err(|word| wrong(&word))? {
+    let (all, mut ids) = (Named::read_all(list).map_err(|word| wrong(&word))?, Vec::new());
+    if all.is_empty() {
+        return Err(Fault::new("a job's id is missing"));
+    }
+    for Named { id, indexes, .. } in all {
         let word = if indexes.is_empty() { id.to_string() } else { format!("{id}_{}", all_indexes(&indexes)) };
         let named: Word = word.parse().map_err(|_| wrong(&word))?;
         for target in Found::named(client, &[named], false).await?.targets {
-            let jobs = match target {
-                Target::Job(job) => vec![job],
-                Target::Tasks(some) => some.jobs(client, verb).await?,
+            let jobs = match (target, how) {
+                (Target::Job(job), _) => vec![job],
+                (Target::Tasks(some), Some(how)) => some.steer(client, how).await?.1,
+                (Target::Tasks(some), None) => some.jobs(client, "update").await?,
             };
             for job in jobs {
                 ids.push(job.resolve(client).await?);
             }
         }
     }
-    match ids.is_empty() {
-        true => Err(Fault::new("a job's id is missing")),
-        false => Ok(ids),
-    }
+    Ok(ids)
 }
 
-fn steer(verb: &str, words: &[&str], global: &Global) -> Result<(), Fault> {
+fn steer(how: Steer, words: &[&str], global: &Global) -> Result<(), Fault> {
     let client = client(global)?;
     runtime()?.block_on(async {
-        for job_id in ids(&client, &words.join(","), verb).await? {
+        for job_id in ids(&client, &words.join(","), Some(how)).await? {
             let request = v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: user() };
-            let steered = match verb {
-                "requeue" => client.requeue_job(request).await,
-                "release" => client.release_job(request).await,
-                _ => client.hold_job(request).await,
+            let steered = match how {
+                Steer::Requeue => client.requeue_job(request).await,
+                Steer::Release => client.release_job(request).await,
+                Steer::Hold => client.hold_job(request).await,
             };
             match steered {
                 Err(error) if error.reason() == proto::reason::ALREADY_ENDED.name => {
@@ -214,19 +221,23 @@ fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
             "timelimit+" => limit = Some(format!("+{value}")),
             "timelimit-" => limit = Some(format!("-{value}")),
             "arraytaskthrottle" => {
-                let instead = "cancel the tasks that wait, and submit them with another --array";
-                return Err(Fault::new(format!("update {name} can't be had: {instead}")));
+                let most = value.parse().map_err(|_| Fault::new(format!("Invalid ArrayTaskThrottle value: {value}")));
+                wanted.array_limit = Some(most?);
             }
             "priority" => wanted.priority = Some(number()?),
             "nice" => wanted.nice = Some(number()?),
             "qos" => wanted.priority_class = Some(value.to_owned()),
             "nodename" => return Err(Fault::new("update NodeName: ares node drain and ares node resume do that")),
-            _ => return Err(Fault::new(format!("update {name} can't be had: TimeLimit, Priority, Nice and QOS can"))),
+            _ => {
+                return Err(Fault::new(format!(
+                    "update {name} can't be had: TimeLimit, Priority, Nice, QOS and ArrayTaskThrottle can"
+                )));
+            }
         }
     }
     let client = client(global)?;
     runtime()?.block_on(async {
-        for job_id in ids(&client, jobs, "update").await? {
+        for job_id in ids(&client, jobs, None).await? {
             let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..wanted.clone() };
             if let Some(limit) = &limit {
                 let now = found::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();

@@ -97,6 +97,9 @@ pub fn job(seen: &Seen, details: bool) -> Record {
         vec![("StdOut", seen.output(false))],
     ];
     if !seen.indexes().is_empty() {
+        if let Some(array) = seen.spec.array.as_ref().filter(|array| array.throttle > 0) {
+            record[0].insert(1, ("ArrayTaskThrottle", array.throttle.to_string()));
+        }
         record[0].insert(1, ("ArrayTaskId", seen.indexes()));
         record[0].insert(1, ("ArrayJobId", seen.base_id().to_string()));
     }

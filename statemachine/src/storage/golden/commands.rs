@@ -46,6 +46,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::Invite(_) => "invite",
         Command::Accept(_) => "accept",
         Command::CancelTasks { .. } => "cancel_tasks",
+        Command::HoldTasks { .. } => "hold_tasks",
         Command::SetPerson { .. } => "set_person",
         Command::CreateToken(_) => "create_token",
         Command::RevokeToken { .. } => "revoke_token",
@@ -268,6 +269,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::SetLicense { name: "solver".into(), count: 300 },
         Command::SetPartition { name: "gpu".into(), partition: Some(partition()) },
         Command::Traced { rev: Revision(70_000) },
+        Command::HoldTasks { array: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)], held: true },
     ]
 }
 

@@ -80,9 +80,7 @@ pub(super) fn progress() -> Progress {
         sweep: Some(JobId(7)),
         queued: Revision(6),
         paced,
-        cancelled: Vec::new(),
-        stopping: Vec::new(),
-        cancelled_by: Vec::new(),
+        ..Progress::default()
     }
 }
 
