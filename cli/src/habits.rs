@@ -23,7 +23,6 @@ const NO_PARTITIONS: &str = "Ares has no partitions outside sbatch: --constraint
 const MEMORY: &str = "--mem is for each process; without it a job gets its GPUs' share of the machine's memory";
 const GIVES_UP: &str = "it is how many seconds a call to the cluster may take: --patience 10m gives up waiting";
 const LIMITS: &str = "it is how many seconds a call to the cluster may take: --time-limit 10m ends the job";
-const NO_MAIL: &str = "Ares sends no mail: ares wait JOB ends with the job, and the next command can send one";
 
 /// One sentence of advice, for cases in which clap's most similar name would be a wrong guess.
 pub fn answer(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
@@ -73,8 +72,8 @@ pub fn answer(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
 
 /// Advice for an unknown option, and for a word where an option or the command of a job should be.
 fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure> {
-    const CHANGES: &str = "of a submitted job only the time limit (--time-limit) and its place in the queue (--priority, --nice) can be \
-                           changed: this job goes on as it is, and ares submit takes another one with other options";
+    const CHANGES: &str = "ares update --help lists what can be changed of a submitted job: this job goes on as it is, and ares \
+                           submit takes another one with other options";
     const NO_USERS: &str = "a tenant has no list of users: each job names its tenant with submit --tenant";
     if let Some(failure) = named_by_kind(theirs, args) {
         return Some(failure);
@@ -324,7 +323,6 @@ fn sentence(theirs: &str) -> Option<&'static str> {
         "--exclusive" => "ask for all GPUs of a machine, such as --gpus 8: the cores and memory beside them come along",
         "--partition" => NO_PARTITIONS,
         "--mem-per-gpu" | "--mem-per-cpu" => MEMORY,
-        "--mail-type" | "--mail-user" => NO_MAIL,
         "--wait" | "-W" => {
             "ares run waits for the job and exits with its code; ares wait JOB does so for a submitted one"
         }
@@ -483,7 +481,7 @@ mod tests {
             ("update TimeLimit=+30 JobId=5", "ares update 5 --time-limit 4h"),
             ("scontrol show job 17", "ares show 17, or ares node?"),
             ("scontrol update job=17 TimeLimit=240", "ares update 17 --time-limit 4h?"),
-            ("update 280 --gpus 4", "Of a submitted job only the time limit (--time-limit) and its place in the queue"),
+            ("update 280 --retries 4", "ares update --help lists what can be changed"),
             ("update 313 --time 1m", "there is no option --time Did you mean --time-limit (-t)?"),
             ("update 313 --limit=+1h", "Did you mean --time-limit (-t)?"),
             ("modify 280", "Did you mean ares update 280 --time-limit 4h?"),

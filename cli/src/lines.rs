@@ -85,9 +85,6 @@ pub fn wishes(source: &Source, said: &[String], left_out: &[String]) -> Result<F
     for (theirs, fate) in theirs {
         match fate {
             Fate::Same(words) => found.wishes.extend(words.into_iter().map(|word| wish(word, &theirs))),
-            Fate::Harmless(why) => {
-                found.remarks.push(format!("{}: {} has no effect: {why}.", source.name, theirs.name))
-            }
             // A script with #ARES lines was made for Ares, too: what only Slurm has is for Slurm.
             Fate::Lacking(_) if !ours.is_empty() => {
                 found.remarks.push(format!("{}: {} is left out.", source.name, theirs.name));

@@ -39,6 +39,7 @@ mod job;
 mod lines;
 mod logging;
 mod many;
+mod needs;
 mod options;
 mod output;
 mod owner;

@@ -35,7 +35,7 @@ use crate::values::{of_slurm, size_mib, spelled_mib};
 
 /// Slurm's options with a counterpart, and those of pyxis: long name, short name, and the option of Ares. Those without one
 /// tell how many tasks there are.
-const SAME: [(&str, &str, &str); 39] = [
+const SAME: [(&str, &str, &str); 41] = [
     ("--job-name", "-J", "--name"),
     ("--nodes", "-N", "--nodes"),
     ("--ntasks-per-node", "", ""),
@@ -71,6 +71,8 @@ const SAME: [(&str, &str, &str); 39] = [
     ("--error", "-e", "--stderr"),
     ("--open-mode", "", "--open-mode"),
     ("--comment", "", "--label"),
+    ("--mail-type", "", "--mail-type"),
+    ("--mail-user", "", "--mail-user"),
     ("--container-image", "", "--image"),
     ("--container-mounts", "", "--mount"),
     ("--container-workdir", "", "--workdir"),
@@ -108,7 +110,6 @@ const QUIET: [(&str, &str); 29] = [
     ("--no-container-remap-root", ""),
     ("--no-container-entrypoint", ""),
 ];
-const NO_MAIL: &str = "Ares sends no mail; ares wait JOB ends with the job, and the next command can send one";
 /// Options that ask for what there is not, and what comes closest.
 const LACKING: [(&str, &str, &str); 11] = [
     ("--partition", "-p", "sbatch alone knows partitions; --gpu-type, --constraint and --nodelist choose machines"),
@@ -169,8 +170,6 @@ pub struct Theirs {
 pub enum Fate {
     /// These options of Ares ask for the same.
     Same(Vec<String>),
-    /// The job runs as well without it, and its user should know that.
-    Harmless(&'static str),
     /// The job would be another one without it. What comes closest.
     Lacking(&'static str),
 }
@@ -256,7 +255,6 @@ pub fn translated(options: Vec<Theirs>, said: &[String]) -> Vec<(Theirs, Fate)> 
         match SAME.iter().find(|(long, ..)| *long == name) {
             Some((.., ours)) => Fate::Same(translate(name, ours, &theirs.value, &asked)),
             None if QUIET.iter().any(|(long, _)| *long == name) => Fate::Same(Vec::new()),
-            None if ["--mail-type", "--mail-user"].contains(&name) => Fate::Harmless(NO_MAIL),
             None => Fate::Lacking(LACKING.iter().find(|(long, ..)| *long == name).map_or(UNKNOWN, |(.., near)| *near)),
         }
     };
@@ -426,7 +424,6 @@ mod tests {
         let said: Vec<String> = said.iter().map(|name| (*name).to_owned()).collect();
         let fate = |(theirs, fate): (Theirs, Fate)| match fate {
             Fate::Same(ours) => ours,
-            Fate::Harmless(_) => vec![format!("({})", theirs.name)],
             Fate::Lacking(_) => vec![format!("[{}]", theirs.name)],
         };
         translated(options, &said).into_iter().flat_map(fate).collect::<Vec<_>>().join(" ")
@@ -454,7 +451,7 @@ mod tests {
             ("--export=ALL,FOO=1 --comment='a b'", "--export=all --env=FOO=1 --label=comment=a b"),
             ("--export=PATH,NO_SUCH_VARIABLE", "--export=PATH"),
             ("-o logs/%j.out -e %x.err --open-mode=append", "--stdout=logs/%j.out --stderr=%x.err --open-mode=append"),
-            ("--requeue --partition=gpu --mail-type END --exclusive", "[--partition] (--mail-type) [--exclusive]"),
+            ("--requeue --partition=gpu --mail-type END --exclusive", "[--partition] --mail-type=END [--exclusive]"),
             ("--frobnicate", "[--frobnicate]"),
             ("--licenses=matlab:2,solver", "--device=matlab:2,solver"),
             ("--gres=gpu:1,fpga:2,mps:50 -L solver", "--gpus=1 --device=fpga:2 [--gres=mps:50] --device=solver"),

@@ -164,9 +164,7 @@ fn another_limit(cluster: &Cluster) {
     cluster
         .ares(&["update", &job, "-t", "100000000000000000000"])
         .refused(2, &["--time-limit", "longer than ten years"]);
-    cluster
-        .ares(&["update", &job, "--gpus", "2"])
-        .refused(2, &["only the time limit (--time-limit) and its place in the queue"]);
+    cluster.ares(&["update", &job, "--retries", "2"]).refused(2, &["lists what can be changed"]);
     let passed =
         ["--time-limit is 1 ms, the job has run for ", "It counts from the start of the attempt: -t +30m adds"];
     cluster.ares(&["update", &job, "-t", "1ms"]).refused(5, &passed);

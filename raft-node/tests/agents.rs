@@ -145,6 +145,7 @@ async fn options(dir: &TempDir, mode: Mode) -> Options {
         advertise: None,
         insecure: false,
         snapshot_entries: None,
+        mail_program: None,
         accept_copy: false,
         secure: false,
         ca: None,

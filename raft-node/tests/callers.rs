@@ -43,6 +43,7 @@ fn options(dir: &Path, mode: Mode, token: Option<&str>) -> Options {
         advertise: None,
         insecure: false,
         snapshot_entries: None,
+        mail_program: None,
         accept_copy: false,
         secure: false,
         ca: None,

@@ -24,6 +24,7 @@ async fn replica_at(listen: &str, dir: &tempfile::TempDir, name: &str, join: Opt
         advertise: None,
         insecure: true,
         snapshot_entries: None,
+        mail_program: None,
         accept_copy: false,
         secure: false,
         ca: None,

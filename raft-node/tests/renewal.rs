@@ -44,6 +44,7 @@ impl Place {
             advertise: None,
             insecure: false,
             snapshot_entries: None,
+            mail_program: None,
             accept_copy: false,
             secure: false,
             ca: None,

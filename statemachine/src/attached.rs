@@ -15,6 +15,9 @@ impl Attached {
                 return Some(format!("attached.{field} is {:?}, must be an absolute path", clip(path)));
             }
         }
+        if let Some(what) = crate::mail::wrong_address(&self.mail.to).filter(|_| !self.mail.to.is_empty()) {
+            return Some(format!("attached.mail_user {what}"));
+        }
         if self.items.is_empty() {
             return None;
         }

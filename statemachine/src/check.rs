@@ -36,6 +36,7 @@ impl State {
         for (token, lease) in self.leases.iter() {
             self.check_lease(*token, &lease.value)?;
         }
+        self.check_circles()?;
         self.check_strays()?;
         self.check_names()?;
         self.check_shared_bodies()?;
@@ -72,15 +73,30 @@ impl State {
         let orphan = job.value.holds.orphan == self.has_orphan(id) || ended;
         let after = (job.value.unmet != 0) == job.value.holds.after;
         must(after, "queue_iff_pending", || format!("job {id} waits for parents {:b}", job.value.unmet))?;
-        must(job.value.waits_for().all(|after| after.job < id), "queue_iff_pending", || {
-            format!("job {id} waits for a job that is not older")
-        })?;
+        let is_in_order = job.value.changed().is_some() || job.value.waits_for().all(|after| after.job < id);
+        must(is_in_order, "queue_iff_pending", || format!("job {id} waits for a job that is not older"))?;
+        self.check_mail(id, &job.value)?;
         must(orphan, "queue_iff_pending", || format!("job {id} is on hold for an orphan that is not there"))?;
         let mut told = job.value.spec.after().iter().enumerate().filter(|(bit, _)| job.value.unmet & (1 << bit) == 0);
         let early = told.find(|(_, after)| after.kind.delay_ms().is_some() && !self.has_reached(Awaited::by(after)));
         must(early.is_none(), "parents_first", || format!("job {id} has stopped waiting for the start of {early:?}"))?;
         self.check_array(id, &job.value)?;
         task.map_or(Ok(()), |task| self.check_task(id, &job.value, task))
+    }
+
+    /// No job waits for itself, through however many others. Each circle has a job that waits for one that is not older.
+    fn check_circles(&self) -> Result<(), Violation> {
+        for (id, _) in self.jobs.iter().filter(|(_, job)| job.value.changed().is_some()) {
+            let mut seen = BTreeSet::new();
+            let mut ahead: Vec<JobId> = self.awaited_by(*id).filter(|parent| parent >= id).collect();
+            while let Some(next) = ahead.pop() {
+                must(next != *id, "no_circle", || format!("job {id} waits for itself"))?;
+                if seen.insert(next) {
+                    ahead.extend(self.awaited_by(next));
+                }
+            }
+        }
+        Ok(())
     }
 
     /// An array's counts add up, and a task has the id and index that its array gives it.

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::encoding::grown::Grown;
 use crate::id::*;
 use crate::invitation::{Accept, Invite};
+pub use crate::needs::{NewGpus, NewNeeds};
 use crate::people::CreateToken;
 use crate::record::{
     Body, Class, Consumption, Devices, GpuHealth, KillStrength, Linked, Partition, Role, StoredReply, VerdictKind,
@@ -295,6 +296,8 @@ pub struct UpdateJob {
     /// For an array: its `throttle`.
     #[serde(with = "Grown::<88>")]
     pub array_limit: Option<u32>,
+    #[serde(with = "Grown::<90>")]
+    pub needs: Option<Box<NewNeeds>>,
 }
 
 /// Another place among the jobs that wait; absent fields keep their values.

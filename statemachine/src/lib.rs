@@ -29,6 +29,8 @@ mod lease;
 pub mod ledger;
 pub mod license;
 pub mod machine_keys;
+pub mod mail;
+mod needs;
 pub mod people;
 pub mod preemption;
 pub mod record;

@@ -66,6 +66,10 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 submit.spec.shape.machines.get_or_insert_default().devices = devices;
             }
             submit.spec.terms = some_terms(state, &jobs, *terms);
+            if kind % 7 == 3 && state.meta.level >= 2 {
+                let mail = Mail { types: MailType::ALL.into(), to: String::new() };
+                submit.body.attached = Some(Box::new(Attached { mail, ..Attached::default() }));
+            }
             if kind % 16 == 9 && submit.spec.shape.gpus_per_rank > 0 {
                 // One that no machine ever has, or had.
                 submit.gpu_types = vec!["h100".into(), format!("typo-{terms}")];
@@ -118,6 +122,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                     let array_limit = Some(u32::from(nth / 2 % 3));
                     Command::UpdateJob(UpdateJob { job: array?, array_limit, ..UpdateJob::default() })
                 }
+                _ if nth % 3 == 2 => some_needs(&jobs, job, (nth / 3).wrapping_add(*how)),
                 0 => Command::Hold { job },
                 1 | 2 => Command::Release { job },
                 // Of an array or its tasks, mostly.
@@ -135,7 +140,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                         job,
                         limit_ms: Some(u64::from(*nth) * 1_000),
                         order,
-                        array_limit: None,
+                        ..UpdateJob::default()
                     })
                 }
                 _ => Command::Requeue { job },

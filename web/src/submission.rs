@@ -57,6 +57,8 @@ pub(crate) struct Submission {
     directory: String,
     stdout: String,
     stderr: String,
+    mail_types: Vec<String>,
+    mail_user: String,
     image: String,
     mounts: Vec<Mount>,
     workdir: String,
@@ -99,6 +101,7 @@ impl Submission {
             ("devices", !self.devices.is_empty()),
             ("stdout", !self.stdout.is_empty()),
             ("stderr", !self.stderr.is_empty()),
+            ("mail_types", !self.mail_types.is_empty()),
             ("image", !self.image.is_empty()),
             ("gpu_ids", self.is_by_index()),
             ("rank_variables", self.rank_variables == Some(false)),
@@ -222,6 +225,8 @@ impl Submission {
             json_items: !self.items.is_empty(),
             stdout: self.stdout,
             stderr: self.stderr,
+            mail_types: self.mail_types,
+            mail_user: self.mail_user,
             ..Default::default()
         };
         let mount = |Mount { source, target, read_only }| v1::Mount { source, target, read_only };

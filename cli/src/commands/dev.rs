@@ -201,6 +201,7 @@ impl Dev {
             advertise: None,
             insecure: false,
             snapshot_entries: None,
+            mail_program: None,
             accept_copy: false,
             secure: false,
             ca: None,

@@ -136,6 +136,7 @@ pub async fn submit_and_stream(
         eprintln!("Ctrl-C cancels it. If this terminal closes, it goes on until ares cancel {job_id}.");
     }
     hopeless(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
+    crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
     if !has_input && is_waiting() {
         eprintln!(
             "Job {job_id} does not get what is piped to this command: the cluster's feature level is too low, see ares cluster level."

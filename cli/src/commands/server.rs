@@ -55,6 +55,10 @@ pub struct Args {
     /// since the copy was made may be lost
     #[arg(long)]
     accept_copy: bool,
+    /// Sends the mail that jobs ask for while this replica leads, as PROGRAM -s SUBJECT ADDRESS, such as /usr/bin/mail; give it
+    /// to each replica [default: none]
+    #[arg(long, value_name = "PROGRAM")]
+    mail_program: Option<PathBuf>,
     /// Make a snapshot after so many entries of log: lets tests purge a short log
     #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_entries: Option<u64>,
@@ -82,6 +86,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
     if let Some(file) = &args.config {
         again.extend(["--config".into(), file.clone().into()]);
     }
+    if let Some(program) = &args.mail_program {
+        again.extend(["--mail-program".into(), program.clone().into()]);
+    }
     if args.insecure {
         again.push("--insecure".into());
     }
@@ -104,6 +111,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         ca: daemons_ca()?,
         snapshot_entries: args.snapshot_entries,
         accept_copy: args.accept_copy,
+        mail_program: args.mail_program,
     };
     // The replica's files hold the jobs' environments and the cluster's secret.
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);

@@ -17,6 +17,7 @@ use crate::output::{self, Format};
 use crate::selectors::OneJob;
 use crate::texts::attempts::placement;
 use crate::texts::end::why_ended;
+use crate::texts::shape::{each_rank, wished};
 use crate::texts::waits::reason;
 use crate::texts::{again, draining, memory, resubmit, silence};
 use crate::words::{counted, labelled, moment, numbered, quoted, signal_name, span};
@@ -214,8 +215,19 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
 
 /// What came with the command, and where the output goes.
 fn print_attached(job: &v1::Job, attached: Option<v1::Attached>) {
-    let v1::Attached { script, items, json_items: _, stdout, stderr, appends: _, known_as: _, once, slurm: _ } =
-        attached.unwrap_or_default();
+    let v1::Attached {
+        script,
+        items,
+        json_items: _,
+        stdout,
+        stderr,
+        appends: _,
+        known_as: _,
+        once,
+        slurm: _,
+        mail_types,
+        mail_user,
+    } = attached.unwrap_or_default();
     line("Runs", if once { "once, on its first machine; the others are for its steps" } else { "" });
     let item = items.lines().nth(job.array_index as usize).filter(|_| job.array_job_id != 0);
     line("Item", item.unwrap_or_default());
@@ -224,6 +236,10 @@ fn print_attached(job: &v1::Job, attached: Option<v1::Attached>) {
     }
     line("Stdout", &stdout);
     line("Stderr", &stderr);
+    if !mail_types.is_empty() {
+        let to = if mail_user.is_empty() { &job.user } else { &mail_user };
+        line("Mail", &format!("at {} to {to}", mail_types.join(", ")));
+    }
 }
 
 /// Which machines the job may get.
@@ -302,39 +318,6 @@ fn hidden(job: &v1::Job) -> String {
         "" => String::new(),
         people => format!("command, directory, variables, labels and error messages: {people} and operators see them"),
     }
-}
-
-/// `2 nodes x 1 rank x 8 GPUs of type h100`, `16 GPUs on as few nodes as hold them x 1 rank`.
-fn wished(shape: &v1::Shape) -> String {
-    let ranks = counted(shape.ranks_per_node, "rank");
-    let types = match shape.gpu_types.as_slice() {
-        [] => String::new(),
-        types => format!(" of type {}", types.join(" or ")),
-    };
-    if shape.nodes == 0 {
-        let least = shape.ranks_per_node * shape.gpus_per_rank;
-        let gpus = match shape.ranks_per_node * shape.most_gpus_per_rank {
-            0 => counted(least, "GPU"),
-            most => format!("{least} to {most} GPUs"),
-        };
-        return format!("{gpus}{types} on as few nodes as hold them x {ranks}");
-    }
-    format!("{} x {ranks} x {}{types}", counted(shape.nodes, "node"), counted(shape.gpus_per_rank, "GPU"))
-}
-
-/// The cores and memory reserved for each process. What it asks for of memory is also all that it gets.
-fn each_rank(shape: &v1::Shape) -> String {
-    let has_gpus = shape.gpus_per_rank > 0;
-    let cores = match shape.cores_per_rank {
-        0 if has_gpus => "the cores beside its GPUs".to_owned(),
-        cores => counted(cores.max(1), "core"),
-    };
-    let mem = match shape.mem_mib_per_rank {
-        0 if has_gpus => "its GPUs' share of memory".to_owned(),
-        0 => "1024 MiB".to_owned(),
-        mem => format!("{mem} MiB"),
-    };
-    format!("{cores}, {mem}")
 }
 
 /// The newest attempt's run time, such as `3m12s`, and that of all attempts if there were several.

@@ -171,6 +171,8 @@ impl Submission<'_> {
             format == Format::Table && has_reader && why.as_ref().is_some_and(|why| why.reason == reply.hopeless);
         let warning = hopeless(reply, &self.spec, &format!("ares cancel {job_id}")).filter(|_| !is_told);
         warning.iter().for_each(|warning| eprintln!("{warning}"));
+        self.job.mail.unsent().iter().for_each(|unsent| eprintln!("{unsent}"));
+        crate::job::mail::no_program(reply, &self.spec).iter().for_each(|warning| eprintln!("{warning}"));
         if is_waiting() {
             eprintln!("Job {job_id} does not get what is piped to this command: ares run passes input on.");
         }

@@ -1,4 +1,4 @@
-//! `ares update`: changes the time limit of jobs that wait or run, the place of those that wait in the queue, and how many
+//! `ares update`: changes the time limit of jobs that wait or run, the place and the needs of those that wait, and how many
 //! tasks of an array run at a time. Each job is tried; the exit code is the first failure's.
 
 use std::process::ExitCode;
@@ -13,20 +13,43 @@ use crate::connect::{client, runtime, times, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::job::submission::refused;
 use crate::many;
+use crate::needs::Needs;
 use crate::output::{self, Format};
 use crate::refusal::with_options;
 use crate::selectors::{JobRef, Jobs, Target, instead};
+use crate::texts::shape::{each_rank, wished};
 use crate::values::with_unit_ms;
 use crate::words::{counted, limited, span, spelled};
 
+/// The options of which one must be given.
+const CHANGES: [&str; 14] = [
+    "time_limit",
+    "priority",
+    "priority_class",
+    "nice",
+    "array_limit",
+    "gpus",
+    "gpus_per_node",
+    "ranks_per_node",
+    "gpu_type",
+    "cores",
+    "mem",
+    "partition",
+    "constraint",
+    "after",
+];
+
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("state", |state| state.short(None)))]
+#[command(group = clap::ArgGroup::new("change").required(true).multiple(true).args(CHANGES))]
 #[command(after_help = "\
 In a secure cluster it takes an operator to give a job more time that runs: other jobs were told when it ends.
 
 EXAMPLES:
   ares update 17 --time-limit 4h
   ares update 17 --time-limit +30m           # half an hour more
+  ares update 17 --gpus 4 --mem 64G          # it keeps its place in the queue
+  ares update 17 --after none
   ares update 17 --array-limit 8             # as --array 0-99%8
   ares update --name 'eval*' --priority 5    # your jobs of these names")]
 pub struct Args {
@@ -34,10 +57,11 @@ pub struct Args {
     jobs: Jobs,
     #[command(flatten)]
     to: Changes,
+    #[command(flatten)]
+    needs: Needs,
 }
 
 #[derive(Debug, clap::Args)]
-#[group(required = true)]
 struct Changes {
     /// Longest run time of one attempt, counted from its start, such as 90s, 30m or 4h, or none; +30m adds to the present limit. Of an
     /// array it holds for tasks that start from then on. An agent of release 0.1.0 still ends a running attempt at the former limit; the job then starts anew
@@ -102,15 +126,18 @@ impl Limit {
 struct To<'a> {
     limit: Option<Limit>,
     asked: &'a Changes,
+    needs: &'a Needs,
+    /// These as they are sent.
+    new: Option<v1::NewNeeds>,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let limit = args.to.time_limit.as_deref().map(Limit::parse).transpose()?;
-    let to = To { limit, asked: &args.to };
     let client = client(&global)?;
     runtime()?.block_on(async {
         let found = args.jobs.find(&client, false).await?;
         needs_level(&client, &[(true, "ares update", 2)]).await?;
+        let to = To { limit, asked: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
             eprintln!("No such job waits or runs.");
@@ -186,9 +213,14 @@ async fn update(client: &Client, job: JobRef, to: &To<'_>) -> Result<u64, Failur
     let (request_id, user) = (proto::request_id(), user());
     let Changes { time_limit: _, priority, priority_class, nice, array_limit } = to.asked;
     let (priority, priority_class, nice, array_limit) = (*priority, priority_class.clone(), *nice, *array_limit);
-    let request =
-        v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice, array_limit };
-    client.update_job(request).await.map_err(|error| refusal(job, job_id, error))?;
+    let needs = to.new.clone();
+    let mut request =
+        v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice, array_limit, needs };
+    to.needs.bound(client, &mut request).await?;
+    let reply = client.update_job(request).await.map_err(|error| refusal(job, job_id, error))?;
+    if !reply.hopeless.is_empty() {
+        eprintln!("WARNING: job {job} can't run now: {}. It waits until that changes.", reply.hopeless);
+    }
     Ok(job_id)
 }
 
@@ -196,7 +228,10 @@ async fn update(client: &Client, job: JobRef, to: &To<'_>) -> Result<u64, Failur
 async fn tell(client: &Client, job: JobRef, to: &To<'_>) {
     let Ok(job_id) = job.resolve(client).await else { return };
     let Ok(now) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { return };
-    if to.limit.is_some() {
+    if let Some((new, spec)) = to.new.as_ref().zip(now.spec.as_ref()) {
+        asks(job, spec, new, &to.needs.partition).iter().for_each(|line| eprintln!("{line}"));
+    }
+    if to.limit.is_some() || !to.needs.partition.is_empty() {
         let ran = times::of(client, &now).await.filter(|_| now.token != 0);
         eprintln!("{}", told(job, &now, ran.map(|ran| ran.run_ms)));
     }
@@ -206,6 +241,27 @@ async fn tell(client: &Client, job: JobRef, to: &To<'_>) {
     if to.asked.priority.is_some() || to.asked.priority_class.is_some() || to.asked.nice.is_some() {
         eprintln!("{}", place(job, &now.spec.unwrap_or_default()));
     }
+}
+
+/// What the job needs now, as far as `new` and `partitions` are about it.
+fn asks(name: JobRef, spec: &v1::JobSpec, new: &v1::NewNeeds, partitions: &[String]) -> Vec<String> {
+    let shape = spec.shape.clone().unwrap_or_default();
+    let is_reshaped = v1::NewNeeds { constraint: None, parents: None, ..new.clone() } != v1::NewNeeds::default();
+    let after: Vec<String> = spec.after.iter().map(crate::words::parent).collect();
+    let lines = [
+        is_reshaped.then(|| format!("asks for {} now; for each rank {}", wished(&shape), each_rank(&shape))),
+        (!partitions.is_empty()).then(|| format!("is in partition {} now", partitions.join(","))),
+        new.constraint.as_ref().map(|_| match shape.constraint.as_str() {
+            "" => "has no constraint now".to_owned(),
+            constraint => format!("has the constraint {constraint} now"),
+        }),
+        new.parents.as_ref().map(|_| match after.is_empty() {
+            true => "waits for no other job now".to_owned(),
+            false => format!("starts after {} now", after.join(", ")),
+        }),
+    ];
+    let kind = if spec.array.is_some() { "What has not started of array" } else { "Job" };
+    lines.into_iter().flatten().map(|line| format!("{kind} {name} {line}.")).collect()
 }
 
 /// `open`: the array's tasks that have started and not ended.
@@ -233,6 +289,9 @@ fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
         {
             let message = with_options(message);
             Failure { message, ..Failure::from(error) }.advise(FROM_START)
+        }
+        proto::Error::Refused { message, .. } if message.ends_with("only while it waits") => {
+            refused(error).advise(format!("ares hold {job} and ares requeue {job} end its attempt, and let it wait"))
         }
         _ => match job.array().filter(|_| error.reason() == proto::reason::CONFLICT.name) {
             Some(array) => refused(error).advise(instead("update", array, &job)),

@@ -6,6 +6,7 @@ use super::container::ContainerArgs;
 use super::devices::{self, Device};
 use super::files::FileArgs;
 use super::gpus::{Count, Gpus};
+use super::mail::MailArgs;
 use super::{after, directory, environment, title};
 use crate::connect::calls::ahead_ms;
 use crate::exit::Failure;
@@ -171,6 +172,8 @@ pub struct JobArgs {
     /// Labels, NAME=VALUE
     #[arg(long, short = 'l', value_name = "NAME=VALUE")]
     label: Vec<String>,
+    #[command(flatten)]
+    pub mail: MailArgs,
     #[command(flatten)]
     files: FileArgs,
     #[command(flatten)]
@@ -424,6 +427,7 @@ impl JobArgs {
             let attached = attached.get_or_insert_default();
             (attached.once, attached.slurm) = (self.once, self.compat.is_some());
         }
+        self.mail.attach(&mut attached);
         let mut env = environment::exported(export)?;
         env.extend(environment::given(&self.env)?);
         Ok(v1::Body {

@@ -103,8 +103,7 @@ impl FileArgs {
             stderr: path("--stderr", &self.stderr, cwd)?,
             appends: self.open_mode == "append" && !(self.stdout.is_empty() && self.stderr.is_empty()),
             known_as,
-            once: false,
-            slurm: false,
+            ..Default::default()
         };
         Ok((attached != v1::Attached::default()).then_some(attached))
     }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// How many GPUs a job wants or, only for `ares dev`, which machine to simulate.
 #[derive(Clone, Debug)]
-pub(super) enum Gpus {
+pub enum Gpus {
     Count(Count),
     /// This many GPUs of one of these types, the first that has them.
     Types(Vec<String>, Count),
@@ -49,7 +49,7 @@ fn by_types(text: &str) -> Result<Gpus, String> {
 
 /// From `least` to `most` GPUs, where `most` is `least` doubled some number of times.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Count {
+pub struct Count {
     pub least: u32,
     pub most: u32,
 }

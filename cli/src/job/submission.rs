@@ -30,6 +30,7 @@ pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(),
         (has(|attached| &attached.stderr), "--stderr", 2),
         (is(|attached| attached.once), "--once", 2),
         (is(|attached| attached.slurm), "--compat", 2),
+        (is(|attached| !attached.mail_types.is_empty()), "--mail-type", 2),
     ];
     let [parent, state] = [trace::PARENT, trace::STATE].map(|name| std::env::var(name).ok());
     let traced = trace::variables(parent.as_deref(), state.as_deref());
@@ -60,7 +61,7 @@ const OTHER_DEVICE: &str =
     "correct --device: ares nodes has the devices of machines, ares license list the licenses; --gpus asks for GPUs";
 
 /// The options for the fields that a cluster may refuse.
-const FLAGS: [(&str, &str); 39] = [
+const FLAGS: &[(&str, &str)] = &[
     ("gpu_indexes", "--gpu-ids"),
     ("no_rank_variables", "--rank-variables"),
     ("array", "--array"),
@@ -92,6 +93,7 @@ const FLAGS: [(&str, &str); 39] = [
     ("attached.items", "--array"),
     ("attached.stdout", "--stdout"),
     ("attached.stderr", "--stderr"),
+    ("attached.mail_user", "--mail-user"),
     ("image", "--image"),
     ("body.mounts", "--mount"),
     ("body.workdir", "--workdir"),

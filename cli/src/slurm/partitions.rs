@@ -68,6 +68,52 @@ fn within(chosen: &[&v1::Partition], own: &str) -> String {
     chosen.iter().flat_map(|partition| partition.constraint.split('|')).flat_map(both).collect::<Vec<_>>().join("|")
 }
 
+/// The job's own part of the constraint that it got within these partitions; `None` if they have changed since.
+fn own_part(chosen: &[&v1::Partition], whole: &str) -> Option<String> {
+    let theirs = within(chosen, "");
+    if theirs.is_empty() {
+        return Some(whole.to_owned());
+    }
+    let first = theirs.split('|').next()?;
+    let alternatives = whole.split('|').take(whole.split('|').count() / theirs.split('|').count());
+    let own: Option<Vec<&str>> =
+        alternatives.map(|one| Some(one.strip_prefix(first)?.trim_start_matches('&'))).collect();
+    Some(own?.join("|")).filter(|own| within(chosen, own) == whole)
+}
+
+/// Puts a job that waits into other partitions, or gives it another constraint within its own. `named`: empty = it stays.
+pub fn moved(
+    all: &[v1::Partition],
+    job: &v1::JobSpec,
+    named: &[String],
+    request: &mut v1::UpdateJobRequest,
+) -> Result<(), Fault> {
+    let label = job.labels.get(LABEL);
+    let is_slurms = job.body.as_ref().and_then(|body| body.attached.as_ref()).is_some_and(|attached| attached.slurm);
+    let former = label.map(String::as_str).or(is_slurms.then_some(MAIN));
+    let former: Option<Vec<&v1::Partition>> =
+        former.iter().flat_map(|names| names.split(',')).map(|name| all.iter().find(|it| it.name == name)).collect();
+    let whole = job.shape.as_ref().map_or("", |shape| shape.constraint.as_str());
+    let needs = request.needs.get_or_insert_default();
+    let own = needs.constraint.clone().or_else(|| own_part(former.as_ref()?, whole));
+    let Some(own) = own.or_else(|| (label.is_none() || whole.is_empty()).then(|| whole.to_owned())) else {
+        let what = format!("the job's partition has changed since it got the constraint {whole:?}");
+        return Err(Fault::new(format!("{what}: name its own constraint too, or an empty one")));
+    };
+    if named.is_empty() {
+        needs.constraint = Some(within(&former.unwrap_or_default(), &own));
+        return Ok(());
+    }
+    let limit_ms = request.limit_ms.unwrap_or(job.limit_ms);
+    let (constraint, bounded_ms) = bounded(&chosen(all, named)?, &own, limit_ms)?;
+    needs.constraint = Some(constraint);
+    needs.labels.insert(LABEL.to_owned(), Some(named.join(",")).filter(|names| names != MAIN).unwrap_or_default());
+    if bounded_ms != limit_ms {
+        request.limit_ms = Some(bounded_ms);
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -88,6 +134,17 @@ mod tests {
         let (all, named) = (site(), named.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
         let done = chosen(&all, &named).and_then(|chosen| bounded(&chosen, own, limit_ms));
         done.map_err(|fault| fault.lines("sbatch"))
+    }
+
+    #[test]
+    fn a_jobs_own_constraint_is_found_again() {
+        let all = site();
+        for chosen in [vec![], vec![&all[0]], vec![&all[1]], vec![&all[0], &all[1]]] {
+            for own in ["", "ssd", "gpu", "ssd&fast|rack=r2"] {
+                assert_eq!(own_part(&chosen, &within(&chosen, own)).as_deref(), Some(own));
+            }
+        }
+        assert_eq!(own_part(&[&all[0]], "rack=r10&ssd"), None);
     }
 
     #[test]

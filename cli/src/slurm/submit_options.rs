@@ -5,7 +5,6 @@ use super::listed::Takes::{Nothing, Perhaps, Value};
 use super::listed::{Opt, opt};
 
 const NO_BUFFERS: &str = "there are no burst buffers";
-const NO_MAIL: &str = "accepted, and no mail is sent: sbatch --wait and scontrol tell the end";
 const TOGETHER: &str = "--switches=1 keeps its machines together";
 const NO_IMAGE: &str = "--container-image names an image";
 const OWN_CORES: &str = "all cores of a job are its own: --cpus-per-task";
@@ -62,8 +61,13 @@ pub const SHARED: &[Opt] = &[
     opt("hold", 'H', Nothing, Yes),
     opt("job-name", 'J', Value, Yes),
     opt("licenses", 'L', Value, Yes),
-    opt("mail-type", '\0', Value, But(NO_MAIL)),
-    opt("mail-user", '\0', Value, But(NO_MAIL)),
+    opt(
+        "mail-type",
+        '\0',
+        Value,
+        But("BEGIN, END, FAIL, TIME_LIMIT, ALL, NONE; the others are accepted, and send nothing"),
+    ),
+    opt("mail-user", '\0', Value, Yes),
     opt("mcs-label", '\0', Value, Idle),
     opt("mem", '\0', Value, Yes),
     opt("mem-bind", '\0', Value, Idle),
@@ -122,7 +126,7 @@ pub const SHARED: &[Opt] = &[
 pub const ALIASES: &[(&str, &str)] = &[("tasks-per-node", "ntasks-per-node"), ("cluster", "clusters")];
 
 /// Those that `request` reads by itself, since they have no counterpart.
-pub const OWN: [&str; 23] = [
+pub const OWN: [&str; 21] = [
     "begin",
     "clusters",
     "comment",
@@ -134,8 +138,6 @@ pub const OWN: [&str; 23] = [
     "get-user-env",
     "gid",
     "input",
-    "mail-type",
-    "mail-user",
     "no-requeue",
     "ntasks-per-gpu",
     "open-mode",

@@ -8,6 +8,7 @@ pub mod end;
 pub mod enforced;
 pub mod memory;
 pub mod resubmit;
+pub mod shape;
 pub mod silence;
 pub mod under_way;
 pub mod usage;

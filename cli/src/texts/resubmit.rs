@@ -61,7 +61,19 @@ pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
         attached,
     } = body.filter(|body| !body.input && !body.terminal)?;
     let attached = attached.unwrap_or_default();
-    let v1::Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm } = attached;
+    let v1::Attached {
+        script,
+        items,
+        json_items,
+        stdout,
+        stderr,
+        appends,
+        known_as,
+        once,
+        slurm,
+        mail_types,
+        mail_user,
+    } = attached;
     let program = argv.first()?.rsplit('/').next().unwrap_or_default();
     // A script that comes from a pipe has no name.
     let is_default = || script.is_empty() && title::of(&argv).as_deref().unwrap_or(program) == name;
@@ -99,6 +111,8 @@ pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
     line.say(!stdout.is_empty(), "--stdout", stdout);
     line.say(!stderr.is_empty(), "--stderr", stderr);
     line.say(appends, "--open-mode", "append");
+    line.say(!mail_types.is_empty(), "--mail-type", mail_types.join(","));
+    line.say(!mail_user.is_empty(), "--mail-user", mail_user);
     line.say(slurm, "--compat", "slurm");
     line.0.extend(mix_types.then(|| "--mix-types".to_owned()));
     line.0.extend(once.then(|| "--once".to_owned()));

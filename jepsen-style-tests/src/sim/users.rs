@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use proto::retry::{Action, Event as Tried, Retry};
 use raft_node::api::words::parse_gpu_uuid;
-use statemachine::command::{Code, CreateReservation, Machines, Outcome, Reply, SubmitJob, UpdateJob};
+use statemachine::command::{Code, CreateReservation, Machines, NewNeeds, Outcome, Reply, SubmitJob, UpdateJob};
 use statemachine::record::{PartState, StoredReply};
 use statemachine::spec::{After, AfterKind};
 use statemachine::{Command, GpuUuid, JobId, NodeId, RequestId, SessionId, State};
@@ -349,6 +349,11 @@ impl World {
                     Wish::Hold(_) => Command::Hold { job },
                     Wish::Update(n) if is_array && n % 2 == 0 => {
                         Command::CancelTasks { array: job, ranges: vec![(7, 8)] }
+                    }
+                    // Any machine has so much.
+                    Wish::Update(n) if n % 3 == 0 => {
+                        let needs = Some(Box::new(NewNeeds { mem_mib_per_rank: Some(64), ..NewNeeds::default() }));
+                        Command::UpdateJob(UpdateJob { job, needs, ..UpdateJob::default() })
                     }
                     // Never none: some jobs end by it alone.
                     Wish::Update(n) => {

@@ -221,6 +221,8 @@ fn beginning(body: &v1::Body, image: &str, details_for: &str) -> Value {
         "rank_variables": !no_rank_variables,
         "once": is(|attached| attached.once),
         "compat": is(|attached| attached.slurm).then_some("slurm"),
+        "mail_types": attached.as_ref().map(|attached| attached.mail_types.as_slice()).unwrap_or_default(),
+        "mail_user": file(|attached| &attached.mail_user),
         "terminal": terminal,
         "warning": warning.map(|warning| json!({ "signal": warning.signal, "before_ms": warning.before_ms })),
         "details_for": none_if_empty(details_for),

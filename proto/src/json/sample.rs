@@ -49,6 +49,8 @@ pub fn spec() -> v1::JobSpec {
                 known_as: "python3".into(),
                 once: true,
                 slurm: true,
+                mail_types: vec!["BEGIN".into(), "FAIL".into()],
+                mail_user: "ada@example.org".into(),
             }),
             mounts: vec![v1::Mount { source: "/data".into(), target: "/d".into(), read_only: true }],
             workdir: "/opt".into(),

@@ -73,6 +73,8 @@ class Options(TypedDict, total=False):
     directory: str | os.PathLike[str]
     stdout: str | os.PathLike[str]
     stderr: str | os.PathLike[str]
+    mail_types: Sequence[str]
+    mail_user: str
     image: str
     mounts: Sequence[Mapping[str, str | bool]]
     workdir: str

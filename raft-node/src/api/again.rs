@@ -26,7 +26,8 @@ impl Api {
             return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
         }
         let (state, id) = (self.state_now(), JobId(request.job_id));
-        let (job, body) = self.mending(|| ready(self.records(&state, id))).await?;
+        let (job, mut body) = self.mending(|| ready(self.records(&state, id))).await?;
+        body.env = super::needs::variables(&state, &job, &body).into_iter().collect();
         let owner = state.user_name(job.user);
         if owner != user {
             let what =

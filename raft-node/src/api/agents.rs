@@ -171,7 +171,7 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
     Some(v1::JobBody {
         job_id: id.0,
         argv: body.argv.clone(),
-        env: body.env.clone().into_iter().collect(),
+        env: super::needs::variables(state, job, body),
         cwd: body.cwd.clone(),
         user: super::view::user_name(state, job.user),
         cwd_inode: body.cwd_inode,

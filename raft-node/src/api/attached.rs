@@ -1,18 +1,44 @@
 //! What comes with a job's command, between the wire and the domain.
 
 use proto::v1;
-use statemachine::record::{Attached, Body, Job};
+use statemachine::record::{Attached, Body, Job, Mail, MailType};
 use statemachine::{JobId, State};
 
-pub(super) fn read(attached: Option<v1::Attached>) -> Option<Box<Attached>> {
-    let v1::Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm } = attached?;
-    let attached = Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm };
+use super::requests::Fields;
+
+pub(super) fn read(attached: Option<v1::Attached>, fields: &mut Fields) -> Option<Box<Attached>> {
+    let v1::Attached {
+        script,
+        items,
+        json_items,
+        stdout,
+        stderr,
+        appends,
+        known_as,
+        once,
+        slurm,
+        mail_types,
+        mail_user,
+    } = attached?;
+    let mut mail = Mail::default();
+    for name in &mail_types {
+        match MailType::ALL.into_iter().find(|known| known.name().eq_ignore_ascii_case(name)) {
+            Some(known) => mail.types.extend([known]),
+            None => fields.refuse("attached.mail_types", format!("{name:?}; BEGIN, END, FAIL or TIME_LIMIT")),
+        }
+    }
+    // As in Slurm, an address alone asks for nothing.
+    if !mail.types.is_empty() {
+        mail.to = mail_user;
+    }
+    let attached = Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail };
     (attached != Attached::default()).then(|| Box::new(attached))
 }
 
 pub(super) fn shown(attached: &Attached) -> v1::Attached {
-    let Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm } = attached.clone();
-    v1::Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm }
+    let Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail } = attached.clone();
+    let (mail_types, mail_user) = (mail.types.iter().map(|wanted| wanted.name().to_owned()).collect(), mail.to);
+    v1::Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail_types, mail_user }
 }
 
 /// What the machines of a job need of it: of an array's items the job's own.
@@ -20,7 +46,8 @@ pub(super) fn of_job(job: &Job, body: &Body) -> Option<v1::Attached> {
     let attached = body.attached.as_ref()?;
     let item = job.element().and_then(|element| attached.item(element.index)).unwrap_or_default().to_owned();
     // The other items are not copied: they may be many.
-    let Attached { script, items: _, json_items, stdout, stderr, appends, known_as, once, slurm } = &**attached;
+    let Attached { script, items: _, json_items, stdout, stderr, appends, known_as, once, slurm, mail: _ } =
+        &**attached;
     Some(v1::Attached {
         script: script.clone(),
         items: item,
@@ -31,6 +58,8 @@ pub(super) fn of_job(job: &Job, body: &Body) -> Option<v1::Attached> {
         known_as: known_as.clone(),
         once: *once,
         slurm: *slurm,
+        mail_types: Vec::new(),
+        mail_user: String::new(),
     })
 }
 

@@ -113,14 +113,26 @@ impl v1::jobs_server::Jobs for Api {
 
     async fn update_job(&self, request: Request<v1::UpdateJobRequest>) -> Result<Response<v1::UpdateJobReply>, Status> {
         let (person, request) = requests::opened(request);
-        let v1::UpdateJobRequest { request_id, job_id, user, limit_ms, priority, priority_class, nice, array_limit } =
-            request;
+        let v1::UpdateJobRequest {
+            request_id,
+            job_id,
+            user,
+            limit_ms,
+            priority,
+            priority_class,
+            nice,
+            array_limit,
+            needs,
+        } = request;
+        let needs = needs.map(super::needs::read).transpose()?;
+        let has_needs = needs.is_some();
         let nice = spec::new_nice(nice)?;
         let (id, user) = self.owner(person, &request_id, JobId(job_id), &user)?;
         let order = NewOrder { priority, class: priority_class, nice };
-        let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit };
+        let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs };
         self.commit(Some(id), user, Command::UpdateJob(update)).await?;
-        Ok(Response::new(v1::UpdateJobReply {}))
+        let hopeless = if has_needs { self.hopeless.why(&self.replica, JobId(job_id)) } else { String::new() };
+        Ok(Response::new(v1::UpdateJobReply { hopeless }))
     }
 
     async fn record_checkpoint(

@@ -17,6 +17,7 @@ mod kept;
 mod keyspace;
 mod locks;
 mod metrics;
+mod needs;
 mod notes;
 mod operate;
 mod overview;

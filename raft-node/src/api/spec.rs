@@ -20,8 +20,8 @@ use super::requests::Fields;
 const DEFAULT_KILL_GRACE_MS: u64 = 5_000;
 
 /// GPUs of one process, unless the cluster spreads them over machines.
-const RANK_GPUS: u32 = 112;
-const RANK_CORES: u32 = 4_096;
+pub(super) const RANK_GPUS: u32 = 112;
+pub(super) const RANK_CORES: u32 = 4_096;
 
 /// The command for a submission. `level`: the group's feature level.
 pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> {
@@ -78,6 +78,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     if spec.shape.gpus_per_rank == 0 && !gpu_types.is_empty() {
         fields.refuse("shape.gpu_types", "set without GPUs; ask for at least one GPU");
     }
+    let attached = attached::read(body.attached, &mut fields);
     fields.done(SubmitJob {
         tenant: non_empty(job.tenant, "default"),
         queue: non_empty(job.queue, "default"),
@@ -94,7 +95,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
             container,
             terminal: body.terminal,
             warning: Warning { signal, before_ms: warning.before_ms },
-            attached: attached::read(body.attached),
+            attached,
         },
         hold: job.hold,
         priority_class: job.priority_class,
@@ -193,7 +194,7 @@ fn read_retry(retry: &v1::Retry, fields: &mut Fields) -> Retry {
     }
 }
 
-fn after(parent: &v1::After, fields: &mut Fields) -> Option<After> {
+pub(super) fn after(parent: &v1::After, fields: &mut Fields) -> Option<After> {
     let started = AfterKind::Started { delay_ms: parent.delay_ms };
     let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::NotOk, AfterKind::Corr, started];
     let kind = kinds.into_iter().find(|kind| kind.name() == parent.kind);

@@ -10,6 +10,7 @@ mod elsewhere;
 pub mod keeper;
 mod links;
 pub mod loads;
+pub mod mail;
 mod planner;
 mod remarks;
 pub mod replan;
@@ -156,9 +157,15 @@ pub struct Board {
     context: Arc<RwLock<Option<Arc<LeaderContext>>>>,
     /// How long the planner's cycles took, in all terms.
     pub plans: Arc<Times>,
+    /// `None`: this replica has no mail program.
+    pub mailer: Option<mail::Mailer>,
 }
 
 impl Board {
+    pub fn with_mailer(mailer: Option<mail::Mailer>) -> Self {
+        Self { mailer, ..Self::default() }
+    }
+
     pub fn context(&self) -> Option<Arc<LeaderContext>> {
         self.context.read().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
@@ -213,8 +220,11 @@ async fn serve(
 ) {
     tracing::info!(term = leadership.term, "began to lead");
     let context = Arc::new(LeaderContext::new(leadership, replica.clone()));
-    board.put(Some(context.clone()));
     let mut loops = JoinSet::new();
+    if let Some(mailer) = &board.mailer {
+        loops.spawn(mail::run(context.clone(), mailer.clone(), replica.look(|state| state.meta.rev)));
+    }
+    board.put(Some(context.clone()));
     loops.spawn(beats::run(context.clone()));
     loops.spawn(duties::run(context.clone()));
     loops.spawn(links::run(context.clone()));

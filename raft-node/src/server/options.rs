@@ -30,6 +30,8 @@ pub struct Options {
     pub snapshot_entries: Option<u64>,
     /// Accepts a copied or restored directory as the replica's own, whatever it lacks.
     pub accept_copy: bool,
+    /// Sends the mail of jobs while this replica leads.
+    pub mail_program: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

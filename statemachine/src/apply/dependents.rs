@@ -1,11 +1,13 @@
-//! Dependencies: a job may wait for other jobs, its parents, to end or to start. A child can only name existing jobs, so its id is
-//! higher than its parents' and there are no cycles.
+//! Dependencies: a job may wait for other jobs, its parents, to end or to start. A child can only name existing jobs, so
+//! a submission closes no circle. An update may name newer jobs, and is searched for one.
 //!
 //! When a parent starts or ends, a chore tells its children, one per step. A child whose last parent ended as required may start.
 //! A child whose parent ended otherwise is SKIPPED, which is an end that its own children are told of.
 //!
 //! A delay behind a start becomes a begin time of the child. From level 2 on a parent may be the task of an array that has
 //! not begun.
+
+use std::collections::BTreeSet;
 
 use super::peers;
 use crate::command::{Code, Rejection};
@@ -18,6 +20,8 @@ use crate::transition::By;
 
 /// Parents of one job: the bits of `Job::unmet`.
 pub(super) const PARENTS: usize = 64;
+/// Dependencies that an update follows in its search for a circle.
+const SEARCHED: usize = 100_000;
 
 /// The state of a parent as one of its children sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +57,37 @@ pub(super) fn judge(state: &State, spec: &JobSpec) -> Result<Parents, Rejection>
             None => {
                 let detail = format!("after[{bit}] names job {}, which does not exist", after.job);
                 return Err(Rejection::new(Code::DependencyUnknown, detail));
+            }
+        }
+    }
+    Ok(parents)
+}
+
+/// The same for other parents of the job `id`, which waits. It is not skipped: such a parent is refused.
+pub(super) fn judge_anew(state: &State, id: JobId, spec: &JobSpec) -> Result<Parents, Rejection> {
+    let conflict = |detail: String| Err(Rejection::new(Code::Conflict, detail));
+    let parents = judge(state, spec)?;
+    if let Some(parent) = parents.failed {
+        return conflict(format!("job {parent} has ended otherwise than asked for: job {id} would never start"));
+    }
+    let (mut seen, mut steps) = (BTreeSet::new(), 0usize);
+    let open = spec.after().iter().enumerate().filter(|(bit, _)| (parents.unmet | parents.paced) & (1 << bit) != 0);
+    for (_, after) in open {
+        let mut ahead = vec![state.waiter_of(after.job)];
+        while let Some(next) = ahead.pop() {
+            if next == id {
+                return conflict(match state.waiter_of(after.job) == id {
+                    true => format!("job {id} can't wait for itself"),
+                    false => format!("job {} waits for job {id}: they would wait in a circle", after.job),
+                });
+            }
+            steps += 1;
+            if steps > SEARCHED {
+                let detail = format!("job {} waits behind more than {SEARCHED} dependencies", after.job);
+                return Err(Rejection::new(Code::Limit, detail));
+            }
+            if seen.insert(next) {
+                ahead.extend(state.awaited_by(next));
             }
         }
     }
@@ -157,6 +192,17 @@ fn tell_child(state: &mut State, ctx: &mut Ctx<'_>, parent: Awaited, child: JobI
 }
 
 impl State {
+    /// The job that holds the dependencies of this id: for a task that has not begun, its array.
+    fn waiter_of(&self, id: JobId) -> JobId {
+        self.unbegun_task(id).filter(|_| self.end_of_unbegun(id).is_none()).map_or(id, |(array, _)| array)
+    }
+
+    /// The jobs and arrays that a job still waits for.
+    pub(crate) fn awaited_by(&self, id: JobId) -> impl Iterator<Item = JobId> + '_ {
+        let job = self.jobs.get(&id).map(|job| &job.value).into_iter();
+        job.flat_map(|job| job.waits_for().map(|after| after.job).chain(job.peers())).map(|id| self.waiter_of(id))
+    }
+
     /// Whether the start or end of a parent has come. A job has started with its first lease, an array with its last
     /// task, and each with its end.
     pub(crate) fn has_reached(&self, Awaited { job: id, is_end }: Awaited) -> bool {

@@ -21,6 +21,7 @@ mod license;
 mod lock;
 mod member;
 pub(crate) mod names;
+mod needs;
 mod node_admin;
 mod node_remove;
 mod node_silent;

@@ -82,6 +82,7 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, R
             state.index.count_lease(token, &job.value, true);
         }
         fence_gpus(state, ctx, task, token, &lease);
+        state.note_begin(task.job, token);
         state.leases.insert(token, Versioned::new(ctx.rev, lease));
     });
     Ok(token)

@@ -113,7 +113,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
 
 /// An open shape (a number of GPUs on any number of machines) is fixed to one machine if a present machine could hold
 /// it or it can't be split. Otherwise it stays open, and each plan splits it.
-fn nodes_for_good(state: &State, spec: &JobSpec) -> u16 {
+pub(super) fn nodes_for_good(state: &State, spec: &JobSpec) -> u16 {
     let is_whole = || spec.shape.gpus_per_rank == 1 || state.fewest_nodes(spec) == Some(1);
     if spec.shape.is_open() && spec.doublings() == 0 && is_whole() { 1 } else { spec.shape.nodes }
 }
@@ -247,8 +247,8 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     let (settings, spec) = (&state.meta.settings, &submit.spec);
     let lease_ttl_ms = lease_ttl_ms(state, spec);
     wrong.text("name", &spec.name, settings.name_bytes);
-    check_gpu_types(&mut wrong, submit);
-    check_slices(&mut wrong, submit);
+    check_gpu_types(&mut wrong, spec, &submit.gpu_types);
+    check_slices(&mut wrong, spec, &submit.gpu_types);
     check_counts(&mut wrong, &spec.shape);
     if state.meta.level >= 2 {
         check_numbers(&mut wrong, spec);
@@ -284,18 +284,40 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     wrong.done()
 }
 
+/// The checks of a submission that are about the shape, for one that changes later.
+pub(super) fn check_needs(state: &State, spec: &JobSpec, gpu_types: &[String]) -> Result<(), Rejection> {
+    let mut wrong = Wrong::default();
+    check_gpu_types(&mut wrong, spec, gpu_types);
+    check_slices(&mut wrong, spec, gpu_types);
+    check_counts(&mut wrong, &spec.shape);
+    check_numbers(&mut wrong, spec);
+    check_sizes(&mut wrong, spec);
+    wrong.0.extend(spec.shape.machines.as_ref().and_then(|selector| selector.wrong(spec.shape.nodes)));
+    wrong.done()?;
+    check_shape(&spec.shape, &state.meta.settings)?;
+    state.gpu_types_left(gpu_types.iter().map(String::as_str), names::FOR_MACHINES)
+}
+
+/// The same for labels and parents.
+pub(super) fn check_terms(state: &State, spec: &JobSpec) -> Result<(), Rejection> {
+    let mut wrong = Wrong::default();
+    check_labels(&mut wrong, &spec.labels, &state.meta.settings);
+    check_parents(&mut wrong, spec.after());
+    wrong.done()
+}
+
 pub(super) fn wrong_limit(limit_ms: u64) -> Option<String> {
     (limit_ms > MAX_LIMIT_MS).then(|| format!("limit_ms is {limit_ms}, the limit is {MAX_LIMIT_MS}; 0 is no limit"))
 }
 
-fn check_gpu_types(wrong: &mut Wrong, submit: &SubmitJob) {
-    if !submit.spec.shape.gpu_types.is_empty() {
+fn check_gpu_types(wrong: &mut Wrong, spec: &JobSpec, gpu_types: &[String]) {
+    if !spec.shape.gpu_types.is_empty() {
         wrong.push("shape.gpu_types is filled by the state machine, must be empty".into());
     }
-    if submit.gpu_types.len() > GPU_TYPES {
-        wrong.push(format!("gpu_types names {} types, the limit is {GPU_TYPES}", submit.gpu_types.len()));
+    if gpu_types.len() > GPU_TYPES {
+        wrong.push(format!("gpu_types names {} types, the limit is {GPU_TYPES}", gpu_types.len()));
     }
-    for (place, name) in submit.gpu_types.iter().enumerate().take(GPU_TYPES) {
+    for (place, name) in gpu_types.iter().enumerate().take(GPU_TYPES) {
         if !names::is_slug(name) {
             wrong.push(format!(
                 "gpu_types[{place}] is {:?}, must be 1 to {} of a-z 0-9 . _ -",
@@ -303,16 +325,16 @@ fn check_gpu_types(wrong: &mut Wrong, submit: &SubmitJob) {
                 names::GPU_TYPE_BYTES
             ));
         }
-        if submit.gpu_types[..place].contains(name) {
+        if gpu_types[..place].contains(name) {
             wrong.push(format!("gpu_types names {:?} twice", crate::lease::clip(name)));
         }
     }
 }
 
 /// A process sees only one slice of a GPU, however many it is given.
-fn check_slices(wrong: &mut Wrong, submit: &SubmitJob) {
-    let (shape, doublings) = (&submit.spec.shape, submit.spec.doublings());
-    let Some(slice) = submit.gpu_types.iter().find(|name| is_slice_name(name)) else { return };
+fn check_slices(wrong: &mut Wrong, spec: &JobSpec, gpu_types: &[String]) {
+    let (shape, doublings) = (&spec.shape, spec.doublings());
+    let Some(slice) = gpu_types.iter().find(|name| is_slice_name(name)) else { return };
     if shape.gpus_per_rank > 1 || doublings > 0 {
         let most = u64::from(shape.gpus_per_rank) << doublings.min(16);
         wrong.push(format!(

@@ -1,6 +1,6 @@
 //! UpdateJob: changes the time limit of a job that has not ended, or its place in the queue. The machines of a running
 //! attempt are told. For an array this applies to tasks that start later. An array can also get another limit on
-//! its open tasks; a lower one ends none of them.
+//! its open tasks; a lower one ends none of them. `needs` has the rest: what a waiting job asks for.
 //!
 //! Starts of other jobs are planned by the limits of those that run. So in a secure cluster it takes an operator to give a
 //! running job more time, who may go beyond the tenant's longest limit.
@@ -9,7 +9,7 @@
 //! passed), ALREADY_ENDED, NOT_OWNER, ROLE_NEEDED; INVALID_SPEC for a limit above the tenant's or the longest, and for other
 //! wrong fields; DEADLINE_TOO_SOON; PRIORITY_UNKNOWN, PRIORITY_DENIED.
 
-use super::{calendar, owned, submit};
+use super::{calendar, needs, owned, submit};
 use crate::command::{Code, NewOrder, Rejection, Reply, UpdateJob};
 use crate::ctx::{Ctx, DONE};
 use crate::event::Change;
@@ -30,6 +30,8 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
         let lease = token.and_then(|token| state.leases.get(&token));
         spec.limit_ms = another_limit(state, ctx.actor, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
     }
+    let judged = update.needs.as_ref().map(|new| needs::judge(state, (id, job), new, &mut spec)).transpose()?;
+    let judged = judged.unwrap_or_default();
     reorder(state, job.tenant, &update.order, &mut spec)?;
     if let Some(most) = update.array_limit {
         let Some(array) = spec.terms.as_mut().and_then(|terms| terms.array.as_mut()) else {
@@ -37,11 +39,18 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
         };
         array.throttle = most;
     }
-    if spec == job.spec {
+    let before = job.spec.clone();
+    judged.complete(state, &mut spec);
+    if spec == before {
         return DONE;
     }
+    let wall_ms = state.meta.wall_ms;
     let most_open = spec.array().map_or(0, |array| array.most_open(&state.meta.settings));
     state.change_job(ctx, id, |state, ctx| {
+        // The room that is kept for it was chosen for the former shape.
+        if spec.shape != before.shape || spec.doublings() != before.doublings() {
+            state.drop_claims_of(id);
+        }
         state.jobs.update(&id, |job| {
             let limit_ms = spec.limit_ms;
             let former = std::mem::replace(&mut job.value.spec, spec);
@@ -52,6 +61,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
             };
             let times = changed.map_or(0, |it| it.times).saturating_add(1);
             *changed = Some(Changed { rev: ctx.rev, times, former_limit_ms });
+            judged.hold(&mut job.value, wall_ms);
             if let Some(progress) = job.value.progress_mut() {
                 progress.surplus = progress.open.saturating_sub(most_open);
             }

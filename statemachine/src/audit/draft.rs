@@ -173,6 +173,7 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
         class.as_ref().map(|class| format!("priority class \"{class}\"")),
         nice.map(|nice| format!("nice {} -> {nice}", before.nice())),
         update.array_limit.zip(before.array()).map(|(most, array)| format!("array limit {} -> {most}", array.throttle)),
+        update.needs.as_ref().map(|needs| needs.told()).filter(|told| !told.is_empty()),
     ];
     let told: Vec<String> = changes.into_iter().flatten().collect();
     (!told.is_empty()).then(|| told.join(", "))

@@ -116,6 +116,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 87, of: "Progress", name: "surplus", level: 2 },
     Field { number: 88, of: "UpdateJob", name: "array_limit", level: 2 },
     Field { number: 89, of: "Rare", name: "delayed_wall_ms", level: 2 },
+    Field { number: 90, of: "UpdateJob", name: "needs", level: 2 },
+    Field { number: 91, of: "Attached", name: "mail", level: 2 },
+    Field { number: 92, of: "Rare", name: "mailed_begin", level: 2 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

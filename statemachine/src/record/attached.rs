@@ -1,6 +1,10 @@
 //! What comes with a job's command from files of its user, and the files that take its output.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
+
+use crate::encoding::grown::Grown;
 
 /// Rarely used parts of a [`Body`](super::Body), kept apart so that most bodies stay small.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,13 +26,35 @@ pub struct Attached {
     pub once: bool,
     /// The job's processes find Slurm's variables, too.
     pub slurm: bool,
+    #[serde(with = "Grown::<91>")]
+    pub mail: Mail,
+}
+
+/// The mail that a job asks for; the default is none. `mail` has the rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mail {
+    pub types: BTreeSet<MailType>,
+    /// Addresses with commas between them; empty = the name of the job's user.
+    pub to: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum MailType {
+    /// The job got its first machines.
+    Begin,
+    /// It ended in any way.
+    End,
+    /// It ended otherwise than by success or by a user's cancel.
+    Fail,
+    /// It ended by its time limit.
+    TimeLimit,
 }
 
 impl Attached {
     /// Bytes of user text, which the limits count.
     pub fn size(&self) -> usize {
-        let Self { script, items, json_items: _, stdout, stderr, appends: _, known_as, once: _, slurm: _ } = self;
-        [script, items, stdout, stderr, known_as].iter().map(|text| text.len()).sum()
+        let Self { script, items, json_items: _, stdout, stderr, appends: _, known_as, once: _, slurm: _, mail } = self;
+        [script, items, stdout, stderr, known_as, &mail.to].iter().map(|text| text.len()).sum()
     }
 
     /// What the task with this index is about.

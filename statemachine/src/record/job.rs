@@ -42,6 +42,9 @@ pub struct Rare {
     /// The job does not start before this wall time, by the delays behind the starts of its parents; 0 = it has none.
     #[serde(with = "Grown::<89>")]
     pub delayed_wall_ms: i64,
+    /// If the job asks for mail at its begin: the token of its first grant, for an array of any task's.
+    #[serde(with = "Grown::<92>")]
+    pub mailed_begin: Option<Token>,
 }
 
 impl Job {

@@ -1,4 +1,4 @@
-//! What a user asks for when submitting a job. Afterwards only its limits and the place in the queue can change.
+//! What a user asks for when submitting a job. `apply::update` says what can change afterwards.
 
 use std::collections::BTreeMap;
 

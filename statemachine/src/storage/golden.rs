@@ -421,6 +421,8 @@ fn log_entries_are_encoded_as_they_were() {
         ("devices.linked", devices::told_linked()),
         ("updates", updates::told()),
         ("update_job.array_limit", updates::array_limit()),
+        ("update_job.needs", updates::needs()),
+        ("submit_job.mail", commands().into_iter().filter_map(updates::with_mail).collect()),
         ("accounts", accounts::told()),
     ] {
         let entry = Entry { level: 2, clock_ms: 1, wall_ms: 2, salt: 3, cmds };

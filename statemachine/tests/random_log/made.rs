@@ -268,3 +268,20 @@ pub fn some_txn(name: u8, what: u8, session: u8) -> Txn {
     };
     Txn { compares, then, otherwise: vec![KeyOp::Get(Span::one(&key(name)))] }
 }
+
+/// Other needs of a job. Its new parent may be any job, or the id behind one.
+pub fn some_needs(jobs: &[JobId], job: JobId, how: u8) -> Command {
+    let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::Corr, AfterKind::Started { delay_ms: 5_000 }];
+    let kind = kinds[usize::from(how / 4 % 4)];
+    let parent = pick(jobs, how / 2).map(|id| After { kind, job: JobId(id.0 + u64::from(how % 7 == 1)) });
+    let count = u16::from(how % 5);
+    let gpus = [NewGpus::InAll { count, doublings: how / 64 }, NewGpus::OnEach(count)][usize::from(how / 8 % 2)];
+    let needs = NewNeeds {
+        gpus: (how % 4 < 2).then_some(gpus),
+        gpu_types: (how % 16 == 5).then(|| vec!["h100".into()]),
+        mem_mib_per_rank: (how % 8 == 4).then_some(512),
+        after: (how % 4 > 0).then(|| parent.into_iter().filter(|_| how % 5 > 0).collect()),
+        ..NewNeeds::default()
+    };
+    Command::UpdateJob(UpdateJob { job, needs: Some(Box::new(needs)), ..UpdateJob::default() })
+}

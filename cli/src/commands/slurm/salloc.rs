@@ -75,7 +75,9 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec.clone()), user: user() };
         let failed = |fault: Fault| fault.behind("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
-        let job_id = client.submit_job(request).await.map_err(|error| failed(refused(error)))?.job_id;
+        let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;
+        crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
+        let job_id = reply.job_id;
         eprintln!("salloc: Pending job allocation {job_id}");
         let follower = Follower::new(&client, global).answered();
         let granted = tokio::select! {

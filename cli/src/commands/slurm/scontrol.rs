@@ -12,6 +12,7 @@ use crate::Global;
 use crate::array::all_indexes;
 use crate::connect::{client, runtime, user};
 use crate::exit::Failure;
+use crate::needs::Needs;
 use crate::selectors::{Found, Steer, Target, Word};
 use crate::slurm::fault::Fault;
 use crate::slurm::found::{self, Named, Sought};
@@ -41,7 +42,8 @@ pub static PROGRAM: Program = Program {
     operands: " COMMAND",
     about: "\
 show job|node|partition [NAME], show config, show hostnames|hostlist [LIST], requeue|requeuehold|hold|release JOB,
-update JobId=JOB TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME|ArrayTaskThrottle=N,
+update JobId=JOB TimeLimit=TIME|Priority=N|Nice=N|QOS=NAME|ArrayTaskThrottle=N, and of a job that waits
+Gres=gpu:N|NumCPUs=N|MinCPUsNode=N|MinMemoryNode=MB|Partition=NAME|Features=EXPR|Dependency=LIST,
 write batch_script JOB [FILE], ping and version.",
     options: &[OPTIONS, COMMON],
     aliases: &[("cluster", "clusters")],
@@ -210,6 +212,7 @@ fn steer(how: Steer, words: &[&str], global: &Global) -> Result<(), Fault> {
 /// `JobId=17 TimeLimit=+30`.
 fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
     let (mut jobs, mut limit, mut wanted) = ("", None, v1::UpdateJobRequest { user: user(), ..Default::default() });
+    let (mut needs, mut cpus) = (Needs::default(), None);
     let mut words = words.iter().copied();
     while let Some(word) = words.next() {
         // `update job 17` is `update job=17`.
@@ -227,26 +230,72 @@ fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
             "priority" => wanted.priority = Some(number()?),
             "nice" => wanted.nice = Some(number()?),
             "qos" => wanted.priority_class = Some(value.to_owned()),
+            "gres" | "trespernode" => set_gpus(&mut needs, value)?,
+            name @ ("numcpus" | "mincpusnode") => {
+                let count =
+                    value.split('-').next().and_then(|least| least.parse::<u32>().ok()).filter(|count| *count > 0);
+                cpus = Some((
+                    count.ok_or_else(|| Fault::new(format!("Invalid numeric value in {word}")))?,
+                    name == "numcpus",
+                ));
+            }
+            "minmemorynode" => needs.mem = Some(value.to_owned()),
+            "partition" => needs.partition = value.split(',').map(str::to_owned).collect(),
+            "features" => needs.constraint = Some(value.to_owned()),
+            "dependency" if ["", "0"].contains(&value) => needs.after = vec!["none".to_owned()],
+            "dependency" => needs.after = value.split(',').map(str::to_owned).collect(),
             "nodename" => return Err(Fault::new("update NodeName: ares node drain and ares node resume do that")),
             _ => {
-                return Err(Fault::new(format!(
-                    "update {name} can't be had: TimeLimit, Priority, Nice, QOS and ArrayTaskThrottle can"
-                )));
+                return Err(Fault::new(format!("update {name} can't be had: scontrol --help lists what can")));
             }
         }
     }
     let client = client(global)?;
     runtime()?.block_on(async {
+        wanted.needs = needs.read(&client).await?;
         for job_id in ids(&client, jobs, None).await? {
             let mut request = v1::UpdateJobRequest { request_id: proto::request_id(), job_id, ..wanted.clone() };
             if let Some(limit) = &limit {
                 let now = found::job(&client, job_id).await?.and_then(|job| job.spec).unwrap_or_default();
                 request.limit_ms = Some(changed(limit, now.limit_ms)?);
             }
-            client.update_job(request).await?;
+            if cpus.is_some() || needs.mem.is_some() {
+                let shape = found::job(&client, job_id).await?.and_then(|job| job.spec?.shape).unwrap_or_default();
+                share(request.needs.get_or_insert_default(), cpus, &shape);
+            }
+            needs.bound(&client, &mut request).await?;
+            let hopeless = client.update_job(request).await.map_err(crate::slurm::request::refused)?.hopeless;
+            if !hopeless.is_empty() {
+                eprintln!("scontrol: job {job_id} waits for other machines: {hopeless}");
+            }
         }
         Ok(())
     })
+}
+
+/// `gpu:2`, `gres/gpu:a100:2`, `gpu:a100`, `none`. As in Slurm it replaces the type, too.
+fn set_gpus(needs: &mut Needs, text: &str) -> Result<(), Fault> {
+    let words: Vec<&str> = text.trim_start_matches("gres").trim_start_matches(['/', ':']).split([':', '=']).collect();
+    let read = match words[..] {
+        _ if text.contains(',') => None,
+        ["" | "none"] => Some(("any", 0)),
+        ["gpu"] => Some(("any", 1)),
+        ["gpu", last] => Some(last.parse().map_or((last, 1), |count| ("any", count))),
+        ["gpu", kind, count] => count.parse().ok().map(|count| (kind, count)),
+        _ => None,
+    };
+    let (kind, count) =
+        read.ok_or_else(|| Fault::new(format!("Gres={text} can't be had: gpu:N and gpu:TYPE:N can")))?;
+    (needs.gpu_type, needs.gpus_per_node) = (vec![kind.to_owned()], Some(count));
+    Ok(())
+}
+
+/// Slurm counts memory by the machine, and cores by it or, with `true`, for the whole job; Ares counts both by the process.
+fn share(needs: &mut v1::NewNeeds, cpus: Option<(u32, bool)>, shape: &v1::Shape) {
+    let ranks = shape.ranks_per_node.max(1);
+    needs.cores_per_rank =
+        cpus.map(|(count, in_all)| count.div_ceil(if in_all { ranks * shape.nodes.max(1) } else { ranks }));
+    needs.mem_mib_per_rank = needs.mem_mib_per_rank.map(|mib| mib.div_ceil(ranks.into()));
 }
 
 /// The new time limit, which may be told by its distance from the present one.

@@ -336,6 +336,7 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, Fault> {
     let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec.clone()), user: user() };
     let reply = client.submit_job(request).await.map_err(|error| failed(request::refused(error)))?;
     let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
+    crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));
     if !reply.hopeless.is_empty() {
         eprintln!("srun: job {job_id} waits for other machines: {}", reply.hopeless);
     }

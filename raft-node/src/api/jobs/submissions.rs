@@ -68,6 +68,7 @@ impl Api {
                 replayed: committed.replayed,
                 revision: committed.revision,
                 hopeless: self.hopeless.why(&self.replica, job),
+                sends_mail: self.board.mailer.is_some(),
             }),
             other => Err(Status::internal(format!("a submission was answered with {other:?}"))),
         }

@@ -73,6 +73,7 @@ pub(super) fn with_attached(mut body: Command) -> Option<Cmd> {
         known_as: "python3".into(),
         once: true,
         slurm: true,
+        ..Attached::default()
     }));
     Some(Cmd { request: None, actor: "ann".into(), body })
 }

@@ -1,6 +1,8 @@
 //! Samples of jobs that were changed or run again, and of an hour of history.
 
 use super::*;
+use crate::command::{NewGpus, NewNeeds};
+use crate::record::{Attached, Mail, MailType};
 use crate::spec::{After, AfterKind};
 
 pub(super) fn records(golden: &mut Golden) {
@@ -14,6 +16,9 @@ pub(super) fn records(golden: &mut Golden) {
     delayed.spec.terms.get_or_insert_default().after = vec![After { kind, job: JobId(300) }];
     delayed.rare.get_or_insert_default().delayed_wall_ms = 1_800_000_600_000;
     golden.record("job.after_start", &versioned(delayed));
+    let mut begun = job();
+    begun.rare.get_or_insert_default().mailed_begin = Some(Token(300));
+    golden.record("job.mailed_begin", &versioned(begun));
     golden.record("bucket.first_end_ms", &Bucket { rows: 1, first_end_ms: 1_800_000_000_000, ..Bucket::default() });
 }
 
@@ -28,4 +33,29 @@ pub(super) fn told() -> Vec<Cmd> {
 pub(super) fn array_limit() -> Vec<Cmd> {
     let body = Command::UpdateJob(UpdateJob { job: JobId(1), array_limit: Some(300), ..UpdateJob::default() });
     vec![Cmd { request: None, actor: "ann".into(), body }]
+}
+
+/// Other needs of a job that waits.
+pub(super) fn needs() -> Vec<Cmd> {
+    let all = NewNeeds {
+        gpus: Some(NewGpus::InAll { count: 300, doublings: 2 }),
+        ranks_per_node: Some(3),
+        gpu_types: Some(vec!["h100".into()]),
+        cores_per_rank: Some(4),
+        mem_mib_per_rank: Some(70_000),
+        constraint: "ssd&rack!=r1".parse().ok(),
+        labels: [("partition".to_owned(), "debug".to_owned())].into(),
+        after: Some(vec![After { kind: AfterKind::Ok, job: JobId(300) }]),
+    };
+    let update = |needs| UpdateJob { job: JobId(1), needs: Some(Box::new(needs)), ..UpdateJob::default() };
+    let both = [all, NewNeeds { gpus: Some(NewGpus::OnEach(5)), ..NewNeeds::default() }];
+    both.map(|needs| Cmd { request: None, actor: "ann".into(), body: Command::UpdateJob(update(needs)) }).into()
+}
+
+/// The submission with mail of each type.
+pub(super) fn with_mail(mut body: Command) -> Option<Cmd> {
+    let Command::SubmitJob(submit) = &mut body else { return None };
+    let mail = Mail { types: MailType::ALL.into(), to: "ann@example.org".into() };
+    submit.body.attached = Some(Box::new(Attached { mail, ..Attached::default() }));
+    Some(Cmd { request: None, actor: "ann".into(), body })
 }

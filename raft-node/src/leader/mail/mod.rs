@@ -1,0 +1,42 @@
+//! Sends the mail that jobs ask for, by the site's mail program.
+//!
+//! A leader tells of the events of its own term alone, and the state keeps no record of what was sent. So no mail is sent
+//! twice, and one may be lost when the leader changes.
+
+mod letter;
+mod program;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use statemachine::{Revision, State};
+
+use super::LeaderContext;
+use letter::Letter;
+pub use program::Mailer;
+
+/// Time between two looks at the events.
+const EVERY: Duration = Duration::from_millis(250);
+
+/// `seen`: the revision at which the term began.
+pub(super) async fn run(context: Arc<LeaderContext>, mailer: Mailer, mut seen: Revision) {
+    loop {
+        tokio::time::sleep(EVERY).await;
+        let state = context.replica.state();
+        // Entries of the next leader may be applied before this loop is ended.
+        if state.meta.applied.term != context.leadership.term {
+            continue;
+        }
+        if seen < state.events_floor() {
+            let to = state.events_floor();
+            tracing::warn!(from = %seen, %to, "no mail is sent about these revisions: their events are gone");
+        }
+        letters(&state, seen).into_iter().for_each(|letter| mailer.send(letter));
+        seen = state.meta.rev;
+    }
+}
+
+fn letters(state: &State, seen: Revision) -> Vec<Letter> {
+    let events = state.events_since(seen.max(state.events_floor())).into_iter().flatten();
+    events.filter_map(|event| Some(Letter::of(state, &state.mail_about(&event.what)?, event.wall_ms))).collect()
+}

@@ -1,0 +1,128 @@
+//! Runs the site's mail program: a few at a time, each with a time limit, and without a shell.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use statemachine::mail::wrong_address;
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+use tokio::sync::Semaphore;
+
+use super::letter::Letter;
+
+/// Programs that run at a time.
+const AT_ONCE: usize = 4;
+/// Mails that are not sent yet.
+const WAITING: usize = 10_000;
+/// Longest run of the program.
+const LIMIT_MS: u64 = 60_000;
+
+/// It outlives terms: what a leader has taken on, no other one sends.
+#[derive(Clone)]
+pub struct Mailer(Arc<Inner>);
+
+struct Inner {
+    program: PathBuf,
+    limit: Duration,
+    running: Semaphore,
+    waiting: Arc<Semaphore>,
+    /// The last mail found no room.
+    is_full: AtomicBool,
+}
+
+impl Mailer {
+    pub fn new(program: PathBuf) -> Self {
+        if program.is_absolute() && !program.is_file() {
+            tracing::warn!(program = %program.display(), "this mail program is not there: mail is lost while this replica leads");
+        }
+        Self::with_limit(program, Duration::from_millis(LIMIT_MS))
+    }
+
+    fn with_limit(program: PathBuf, limit: Duration) -> Self {
+        let (running, waiting) = (Semaphore::new(AT_ONCE), Arc::new(Semaphore::new(WAITING)));
+        Self(Arc::new(Inner { program, limit, running, waiting, is_full: AtomicBool::new(false) }))
+    }
+
+    /// Returns at once.
+    pub(super) fn send(&self, letter: Letter) {
+        let place = self.0.waiting.clone().try_acquire_owned().ok();
+        let was_full = self.0.is_full.swap(place.is_none(), Ordering::Relaxed);
+        let Some(place) = place else {
+            if !was_full {
+                tracing::warn!(job = %letter.job, "{WAITING} mails wait for the mail program: further ones are dropped");
+            }
+            return;
+        };
+        let inner = self.0.clone();
+        drop(tokio::spawn(async move {
+            let _held = (place, inner.running.acquire().await);
+            if let Err(error) = inner.deliver(&letter).await {
+                tracing::warn!(job = %letter.job, program = %inner.program.display(), %error, "a mail was not sent");
+            }
+        }));
+    }
+}
+
+impl Inner {
+    async fn deliver(&self, letter: &Letter) -> Result<(), String> {
+        if let Some(what) = wrong_address(&letter.to) {
+            return Err(format!("its address {what}"));
+        }
+        let mut command = Command::new(&self.program);
+        command.args(["-s", letter.subject.as_str(), letter.to.as_str()]);
+        // The replica's variables may hold the cluster's secrets.
+        let names = std::env::vars_os().map(|(name, _)| name);
+        for name in names.filter(|name| name.as_encoded_bytes().starts_with(b"ARES_") || name == "NOTIFY_SOCKET") {
+            command.env_remove(name);
+        }
+        // What it says of its troubles goes where the replica's log does.
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).kill_on_drop(true);
+        let mut child = command.spawn().map_err(|error| error.to_string())?;
+        let (input, group) = (child.stdin.take(), child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
+        let ended = async {
+            if let Some(mut input) = input {
+                // A program need not read it.
+                let _ = input.write_all(letter.body.as_bytes()).await;
+            }
+            child.wait().await
+        };
+        match tokio::time::timeout(self.limit, ended).await {
+            Ok(Ok(status)) if status.success() => Ok(()),
+            Ok(Ok(status)) => Err(format!("the program ended with {status}")),
+            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => {
+                // The program was not waited for, so the group's id is still its own.
+                let _ = group.map(|group| kill_process_group(group, Signal::KILL));
+                let _ = child.kill().await;
+                Err(format!("the program was killed after {} s", self.limit.as_secs()))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use statemachine::JobId;
+
+    use super::*;
+
+    /// With `-s`, sh runs its input.
+    async fn by_shell(to: &str, body: &str, limit: Duration) -> Result<(), String> {
+        let letter = Letter { job: JobId(1), to: to.into(), subject: "Ares job".into(), body: body.into() };
+        Mailer::with_limit("/bin/sh".into(), limit).0.deliver(&letter).await
+    }
+
+    #[tokio::test]
+    async fn a_program_that_hangs_or_fails_is_told_and_a_wrong_address_starts_none() {
+        let long = Duration::from_secs(300);
+        assert_eq!(by_shell("ada", "test \"$1/$2\" = 'Ares job/ada'", long).await, Ok(()));
+        assert!(by_shell("ada", "exit 3", long).await.is_err_and(|why| why.ends_with('3')));
+        assert!(by_shell("-ada", "true", long).await.is_err_and(|why| why.starts_with("its address")));
+        let hung = by_shell("ada", "sleep 600", Duration::from_millis(50)).await;
+        assert!(hung.is_err_and(|why| why.contains("killed")));
+    }
+}
