@@ -39,7 +39,7 @@ fn a_job_that_runs_is_told_as_it_is_and_gets_signals(site: &Site) {
     site.until_written("notes", "up", 1);
     cluster.until_state(&job, "RUNNING");
     let seff = site.out(&["seff", &job]);
-    assert!(seff.ends_with("after the job has ended.") && !seff.contains("0.00"), "{seff}");
+    assert!(seff.contains("after the job has ended.") && !seff.contains("0.00"), "{seff}");
     cluster.ares(&["cancel", "--signal", "USR1", &job]).ok().says(&[&format!("Sent USR1 to 1 process of job {job}.")]);
     site.until_written("notes", "saved", 1);
     site.out(&["scancel", "-s", "USR1", &job]);

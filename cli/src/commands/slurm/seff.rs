@@ -66,7 +66,10 @@ fn told(seen: &Seen) -> String {
     let head =
         format!("Job ID: {}\n{id}Cluster: {CLUSTER}\nUser: {}\nState: {}", seen.job.id, seen.job.user, state.name());
     if !state.has_ended() {
-        return format!("{head}\nWARNING: Efficiency statistics can only be obtained after the job has ended.\n");
+        return format!(
+            "{head}\nWARNING: Efficiency statistics can only be obtained after the job has ended.\nsstat {} tells what it uses while it runs.\n",
+            seen.id()
+        );
     }
     if seen.job.attempts.is_empty() {
         return format!("{head}\nEfficiency not available for jobs that did not run.\n");
