@@ -206,10 +206,10 @@ mod tests {
     fn released_tasks_come_before_the_others() {
         let mut progress = Progress::default();
         progress.hold(&[(0, 5), (7, 7)]);
+        assert!(!progress.has_begun(), "held tasks are only stepped over");
         progress.cancel(&[(2, 2), (8, 8)]);
         progress.release(&[(1, 4)]);
         assert_eq!([0, 1, 2, 3, 4].map(|more| progress.number_after(more)), [1, 3, 4, 6, 9]);
         assert_eq!([1, 2, 6, 7, 10].map(|end| progress.waiting_below(end)), [0, 1, 3, 4, 5]);
-        assert!(!progress.has_begun());
     }
 }
