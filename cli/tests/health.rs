@@ -55,7 +55,7 @@ fn a_machine_takes_its_drain_its_sick_gpus_and_its_output_along_to_another_name(
     cluster.until("the fault is known", |cluster| cluster.ares(&["node", "health"]).out.contains("XID 48"));
     cluster.ares(&["gpu", "quarantine", "gpus:3", "--reason", "odd results"]).ok();
     cluster.ares(&["node", "drain", "gpus", "--reason", "broken PSU"]).ok();
-    cluster.kill_agent("gpus");
+    cluster.stop_agent("gpus");
     let mut agent = ares(&["agent", "--name", "n07", "--gpus", "sim:dgx1-v100", "--allow-root-jobs"]);
     agent.args(["--containers", "off", "--join-token", &cluster.token, "--server", &cluster.servers[0]]);
     agent.arg("--dir").arg(cluster.path("gpus"));

@@ -173,6 +173,13 @@ impl Cluster {
         end(self.agents.get_mut(name).expect("it was started"));
     }
 
+    /// As a service is stopped: the agent notes which ends of jobs the cluster knows.
+    pub fn stop_agent(&mut self, name: &str) {
+        let agent = self.agents.get_mut(name).expect("it was started");
+        kill_process(Pid::from_child(agent), Signal::TERM).expect("it runs");
+        agent.wait().expect("it ends");
+    }
+
     // ------------------------------------------------------------------------------------------------------ commands
 
     /// A command against this cluster.
