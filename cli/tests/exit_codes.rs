@@ -243,7 +243,7 @@ fn dev_runs_one_job_and_leaves_nothing() {
     dev(&["--", "false"]).code(1).says(&["FAILED"]);
     dev(&["--", "sh", "-c", "kill -9 $$"]).code(137);
     dev(&["--gpus", "sim:nothing", "--", "true"]).refused_by_agent();
-    dev(&["--gpus", "100", "--", "true"]).code(2).says(&["this machine ", "--gpus sim:hgx-h100"]);
+    dev(&["--gpus", "100", "--", "true"]).code(2).says(&["the job asks for 100 GPUs", "--gpus sim:hgx-h100"]);
     dev(&["run"]).misused(&["goes behind --"]);
     // A program that uses select(2) breaks above its user's own limit.
     let binary = env!("CARGO_BIN_EXE_ares");
