@@ -53,7 +53,7 @@ fn the_leader_sends_each_mail_once_by_the_sites_program() {
     cluster
         .ares(&["show", &failing])
         .ok()
-        .shows(&["at BEGIN, END, FAIL to ada@example.org", "--mail-type BEGIN,END,FAIL"]);
+        .shows(&["at BEGIN, END, FAIL to ada@example.org", "--mail-user ada@example.org"]);
     cluster
         .ares(&["submit", "--mail-type=END", "--mail-user=-v", "--", "true"])
         .refused(2, &["--mail-user", "addresses"]);

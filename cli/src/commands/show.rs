@@ -20,7 +20,7 @@ use crate::texts::end::why_ended;
 use crate::texts::shape::{each_rank, wished};
 use crate::texts::waits::reason;
 use crate::texts::{again, draining, memory, resubmit, silence};
-use crate::words::{counted, labelled, moment, numbered, quoted, signal_name, span};
+use crate::words::{labelled, moment, numbered, quoted, signal_name, span};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {

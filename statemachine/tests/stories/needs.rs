@@ -4,6 +4,7 @@ use super::cancel_tasks::{array, end, start};
 use crate::world::*;
 use statemachine::command::*;
 use statemachine::record::*;
+use statemachine::spec::{After, AfterKind};
 use statemachine::*;
 
 fn change(world: &mut World, job: JobId, needs: NewNeeds) -> Result<(), Code> {
