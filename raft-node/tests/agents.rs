@@ -296,6 +296,9 @@ async fn a_machine_with_a_new_name_is_listed_once() {
     assert_eq!(names().await, ["n1", "other"]);
     Agent::of(&running, MachineFacts { name: "renamed".into(), ..machine() }).await;
     assert_eq!(names().await, ["other", "renamed"]);
+    Agent::of(&running, MachineFacts { name: "renamed".into(), boot_id: vec![7; 16].into(), ..machine() }).await;
+    assert_eq!(names().await, ["other", "renamed"], "also after its next boot");
+    assert_eq!(nodes(&running).await[1].former_names, ["n1"]);
     let cloned = MachineFacts { name: "cloned".into(), boot_id: vec![2; 16].into(), ..machine() };
     Agent::of(&running, cloned).await;
     assert_eq!(names().await, ["other", "renamed", "cloned"], "a machine of its own");
