@@ -76,7 +76,8 @@ fn a_job_gets_devices_that_the_agents_file_calls_linked() {
         let device = format!("[[device]]\ntype = \"fpga\"\ncount = 5\nvariable = \"FPGAS\"\nlinked = {linked}");
         fs::write(&file, format!("{own}\nallow-root-jobs = true\n\n{device}\n")).expect("a file");
     };
-    let agent = ["agent", "--name", "boards", "--config", file.to_str().expect("a text")];
+    // A simulated machine has cores for three jobs, whatever this one has.
+    let agent = ["agent", "--name", "boards", "--gpus", "sim:hgx-h100", "--config", file.to_str().expect("a text")];
     for (wrong, told) in [
         ("[[0, 1], [1, 2]]", "linked has fpga 1 in two groups"),
         ("\"4-5\"", "linked names fpga 5, but their numbers go from 0 to 4"),
