@@ -82,6 +82,55 @@ fn names(text: &str) -> BTreeSet<&str> {
     words.filter(|word| word.starts_with("ares_")).collect()
 }
 
+/// The counters from the accounts that queries name, each with its label beside `tenant`.
+const OF_ACCOUNTS: [(&str, &str); 9] = [
+    ("ares_gpu_held_seconds_total", "type='h100'"),
+    ("ares_gpu_busy_seconds_total", "type='h100'"),
+    ("ares_gpu_measured_seconds_total", "type='h100'"),
+    ("ares_gpu_lost_seconds_total", "type='h100'"),
+    ("ares_jobs_ended_total", "outcome='failed'"),
+    ("ares_attempts_ended_total", "verdict='lost'"),
+    ("ares_job_wait_seconds_bucket", "le='10'"),
+    ("ares_job_wait_seconds_bucket", "le='60'"),
+    ("ares_job_wait_seconds_bucket", "le='+Inf'"),
+];
+
+#[test]
+fn queries_count_the_same_whichever_replicas_led() {
+    if !has("promtool", "prometheus") {
+        return;
+    }
+    // In the cluster `calm` a leads all the time. In `ares` it takes 2 minutes to see that b leads, and then leads again.
+    let leaders = [("calm", "a", [0..51, 0..0]), ("ares", "a", [0..22, 41..51]), ("ares", "b", [20..40, 0..0])];
+    let mut series = Vec::new();
+    for (nth, (name, label)) in OF_ACCOUNTS.into_iter().enumerate() {
+        let nth = nth.min(7);
+        let count = |minute: usize| 5_000 + 60 * minute + 9 * nth * (minute.clamp(22, 32) - 22);
+        for (job, replica, leads) in &leaders {
+            let value = |minute: usize| match leads.iter().any(|span| span.contains(&minute)) {
+                true => count(minute).to_string(),
+                false => "stale".to_owned(),
+            };
+            let values = (0..51).map(value).collect::<Vec<_>>().join(" ");
+            let name = format!("{name}{{job='{job}', instance='{replica}', tenant='lab', {label}}}");
+            series.push(json!({ "series": name, "values": values }));
+        }
+    }
+    let manual = std::fs::read_to_string(monitoring().join("../../docs/monitoring.md")).expect("it is there");
+    let example = manual.split("```promql").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
+    let mut queries = queries_of_grafana();
+    queries.retain(|query| OF_ACCOUNTS.iter().any(|(name, _)| query.contains(name)));
+    assert!(queries.len() >= 6, "{queries:?}");
+    let same = queries.iter().map(|query| format!("({query}) == ({})", query.replace("\"ares\"", "\"calm\"")));
+    let holds = |claim: String| {
+        let once = json!([{ "labels": "{}", "value": 1 }]);
+        json!({ "expr": format!("count({claim})"), "eval_time": "50m", "exp_samples": once })
+    };
+    let claims: Vec<Value> = same.chain([format!("({example}) == 50 * 60 / 3600")]).map(holds).collect();
+    let tests = json!({ "tests": [{ "interval": "1m", "input_series": series, "promql_expr_test": claims }] });
+    check(&["test", "rules", "/dev/stdin"], &tests.to_string());
+}
+
 const COUNTERS: [&str; 5] = [
     "ares_jobs_submitted_total",
     "ares_jobs_ended_total",

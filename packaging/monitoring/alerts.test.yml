@@ -164,3 +164,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: warning, job: ares, tenant: lab }
             exp_annotations: { summary: Only 90% of the jobs of lab have started as soon as promised. }
+  - name: two attempts are lost while r2 leads, and r1 leads again
+    interval: 1m
+    input_series:
+      - series: ares_attempts_ended_total{job="ares", instance="r1", tenant="lab", verdict="lost"}
+        values: 7x9 stale _x9 9x20
+      - series: ares_attempts_ended_total{job="ares", instance="r2", tenant="lab", verdict="lost"}
+        values: _x10 7 8 9x7 stale
+    alert_rule_test:
+      - { eval_time: 40m, alertname: AresAttemptsLost }

@@ -62,9 +62,15 @@ groups:
         annotations:
           summary: "GPUs of type {{ $labels.type }} that jobs hold and do not use: {{ $value }}."
       - alert: AresAttemptsLost
+        # Not increase(): it counts twice what happened between two times that one replica led.
         expr: >-
-          sum by (job) (increase(ares_attempts_ended_total{verdict=~"lost|gpu_fault|launch_failed_by_node"}[1h])) > 2
-          > 0.05 * sum by (job) (increase(ares_attempts_ended_total[1h]))
+          sum by (job) (
+            max by (job, tenant, verdict) (max_over_time(ares_attempts_ended_total{verdict=~"lost|gpu_fault|launch_failed_by_node"}[5m]))
+            - min by (job, tenant, verdict) (min_over_time(ares_attempts_ended_total[1h]))
+          ) > 2 > 0.05 * sum by (job) (
+            max by (job, tenant, verdict) (max_over_time(ares_attempts_ended_total[5m]))
+            - min by (job, tenant, verdict) (min_over_time(ares_attempts_ended_total[1h]))
+          )
         for: 10m
         labels:
           severity: warning
