@@ -182,8 +182,10 @@ fn calls(script: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut chars = script.chars().peekable();
     let (mut word, mut is_named, mut quote) = (String::new(), false, None);
-    // What a bracket interrupts: a quote, a word, and whether that command's program has come.
-    let mut outer: Vec<(Option<char>, String, bool)> = Vec::new();
+    // In arithmetic, `((N + 1))`, and in a list, `SIZES=(small large)`, no word is a program.
+    let mut is_value = false;
+    // What a bracket interrupts: a quote, a word, whether that command's program has come, and a value.
+    let mut outer: Vec<(Option<char>, String, bool, bool)> = Vec::new();
     let end = |found: &mut Vec<String>, word: &mut String, is_named: &mut bool| {
         let word = std::mem::take(word);
         if !word.is_empty() && !*is_named && !BEFORE.contains(&word.as_str()) && !is_variable(&word) {
@@ -196,12 +198,14 @@ fn calls(script: &str) -> Vec<String> {
             ('\\', None | Some('"')) => word.extend(chars.next().filter(|next| *next != '\n')),
             ('$', None | Some('"')) if chars.next_if_eq(&'(').is_some() => {
                 word.push('$');
-                outer.push((quote.take(), std::mem::take(&mut word), is_named));
-                is_named = false;
+                outer.push((quote.take(), std::mem::take(&mut word), is_named, is_value));
+                is_value = chars.peek() == Some(&'(');
+                is_named = is_value;
             }
             (_, Some(open)) if c == open => quote = None,
             (_, Some(_)) => word.push(c),
             ('\'' | '"', None) => quote = Some(c),
+            ('\n' | ';' | '|' | '&', None) if is_value => word.clear(),
             ('#', None) if word.is_empty() => while chars.next_if(|next| *next != '\n').is_some() {},
             (' ' | '\t', None) => end(&mut found, &mut word, &mut is_named),
             // `2>&1` and `&>log` start nothing.
@@ -209,15 +213,19 @@ fn calls(script: &str) -> Vec<String> {
             (')', None) => {
                 end(&mut found, &mut word, &mut is_named);
                 // Without an opening one it ends a pattern of `case`.
-                (quote, word, is_named) = outer.pop().unwrap_or_default();
+                (quote, word, is_named, is_value) = outer.pop().unwrap_or_default();
             }
-            ('\n' | ';' | '|' | '&' | '(' | '`', None) => {
+            ('(', None) => {
+                let opens_value = word.ends_with('=') || chars.peek() == Some(&'(');
+                end(&mut found, &mut word, &mut is_named);
+                outer.push((None, String::new(), is_named, is_value));
+                is_value |= opens_value;
+                is_named = is_value;
+            }
+            ('\n' | ';' | '|' | '&' | '`', None) => {
                 end(&mut found, &mut word, &mut is_named);
                 if c == '&' && chars.next_if_eq(&'&').is_none() {
                     found.push(c.to_string());
-                }
-                if c == '(' {
-                    outer.push((None, String::new(), is_named));
                 }
                 is_named = false;
             }
@@ -363,6 +371,8 @@ mod tests {
             ("M=$(scontrol show hostnames \"$N\" | head -n1)\nsrun x", "scontrol head srun"),
             ("A=\"x $(squeue) y; scancel\" B=`sinfo` exec srun \\\n sbatch", "squeue sinfo srun"),
             ("nodes=( $(scontrol show) )\nif srun true; then\n  sbatch a\nfi", "scontrol srun sbatch fi"),
+            ("i=$((i + 1)); ((N & 1)) && srun $(( (M) * $(squeue | wc -l) ))", "srun squeue wc"),
+            ("SIZES=(small\n large); srun", "srun"),
             ("case $1 in\na) srun x ;;\nesac", "case a srun esac"),
         ] {
             let found = programs(script).join(" ");

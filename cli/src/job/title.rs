@@ -38,10 +38,10 @@ const FILES: [&str; 8] = [".py", ".sh", ".bash", ".pl", ".R", ".jl", ".rb", ".js
 /// Programs that run a module behind `-m`.
 const MODULES: [&str; 3] = ["python", "torchrun", "accelerate"];
 /// Programs of a script that say nothing about its work.
-const SETTING_UP: [&str; 36] = [
-    ".", ":", "[", "case", "cat", "cd", "conda", "cp", "date", "done", "echo", "esac", "eval", "exit", "export",
-    "false", "fi", "for", "kill", "ls", "mkdir", "module", "mv", "printf", "pwd", "read", "rm", "set", "sleep",
-    "source", "test", "touch", "trap", "true", "unset", "wait",
+const SETTING_UP: [&str; 42] = [
+    ".", ":", "[", "case", "cat", "cd", "conda", "cp", "date", "declare", "done", "echo", "esac", "eval", "exit",
+    "export", "false", "fi", "for", "kill", "let", "local", "ls", "mkdir", "module", "mv", "printf", "pwd", "read",
+    "readonly", "rm", "set", "shift", "sleep", "source", "test", "touch", "trap", "true", "typeset", "unset", "wait",
 ];
 
 /// Longest name that is taken from a command.
@@ -80,7 +80,8 @@ pub fn of_script(text: &str) -> Option<String> {
 
 /// The file that is run, or the module of Python.
 fn of_words(words: &[String]) -> Option<String> {
-    let is_file = |word: &&String| !word.starts_with('-') && FILES.iter().any(|end| word.ends_with(end));
+    let is_value = |word: &str| word.starts_with('-') || script::is_variable(word);
+    let is_file = |word: &&String| !is_value(word) && FILES.iter().any(|end| word.ends_with(end));
     let is_python = |word: &String| MODULES.iter().any(|program| file_name(word).starts_with(program));
     let option = words.iter().position(|word| word == "-m").filter(|at| words[..*at].iter().any(is_python));
     let module = option.and_then(|at| words.get(at + 1));
@@ -110,6 +111,13 @@ mod tests {
             ("bash -lc 'module load cuda; nvidia-smi -L'", Some("nvidia-smi")),
             ("sh -c 'echo $RANK; exit 3'", None),
             ("sh -c true", None),
+            ("sh -c 'sleep $((N+1))'", None),
+            ("sh -c 'exit $((ARES_TASK_INDEX == 3))'", None),
+            ("sh -c 'echo \"$(( (A) | B ))\" $[C] ${D}; $E'", None),
+            ("bash -c 'for ((i = 0; i < N; i++)); do ((M++)); let K++; nvcc; done'", Some("nvcc")),
+            ("bash -c 'SIZES=(small large); declare -i N; bench'", Some("bench")),
+            ("sh -c 'CONFIG=conf/a.py python3 train.py'", Some("train.py")),
+            ("env CONFIG=conf/a.py bench", None),
             ("sh -c 'grep -m 1 x y'", Some("grep")),
             ("python3 -c 'print()'", None),
             ("./job.sh a.py", None),
