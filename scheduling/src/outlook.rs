@@ -143,10 +143,11 @@ impl Outlook {
         outlook
     }
 
-    /// The waiting jobs of this state, or of a slightly newer one, in the order in which the cycle looks at them.
+    /// The waiting jobs of this state, or of a slightly newer one, in the order in which they would start if each had room in its
+    /// turn. What the cycle knows counts: a job for which GPUs idle goes first.
     pub fn queue(self: Arc<Self>, state: &State) -> impl Iterator<Item = JobId> + '_ {
         let memory = self.memory.clone();
-        let starts = move |job| self.placed.range(TaskKey::only(job)..=TaskKey { job, index: u32::MAX }).count();
+        let starts = move |job| self.placed.range(TaskKey::only(job)..=TaskKey { job, index: u32::MAX }).count().max(1);
         walk(state, memory, starts).map(|key| key.task.job)
     }
 
