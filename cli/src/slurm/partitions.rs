@@ -58,7 +58,7 @@ pub fn bounded(chosen: &[&v1::Partition], constraint: &str, limit_ms: u64) -> Re
 
 /// The machines of any of the partitions that meet the job's own constraint, too.
 fn within(chosen: &[&v1::Partition], own: &str) -> String {
-    if chosen.iter().any(|partition| partition.constraint.is_empty()) {
+    if chosen.is_empty() || chosen.iter().any(|partition| partition.constraint.is_empty()) {
         return own.to_owned();
     }
     let both = |theirs: &str| -> Vec<String> {
