@@ -105,6 +105,15 @@ fn pages_and_top_tell_the_cluster_and_forms_steer_jobs() {
     }
     assert!(!get(&lost).is(404).page.contains("<img src=x"));
     get("/jobs/999").is(404).tells(&["There is no job 999."]);
+    let sweep = cluster.submit(&["--array", "5,10-11"], "exit $((ARES_TASK_INDEX == 11))");
+    cluster.until_state(&sweep, "FAILED");
+    let (page, task) = (get(&format!("/jobs/{sweep}")).is(200).page, format!("/jobs/{sweep}_11"));
+    assert!(page.contains(&format!("href=\"{task}\"")) && !page.contains(&format!("{sweep}_10")), "{page}");
+    assert_eq!(get(&format!("/find?q={sweep}_11")).header("location"), task);
+    get(&task).is(200).tells(&[&format!("Job {sweep}_11 sh "), "It failed", "Output"]);
+    get(&format!("/jobs/{sweep}_6")).is(404).tells(&["has no task 6."]);
+    get(&format!("/jobs/{runs}_0")).is(404).tells(&["is no array."]);
+    get("/jobs/last").is(404).tells(&["is no id of a job", "To the overview"]);
     cluster.until("a page that has not changed is not sent again", |_| {
         ask(at, "GET /map", &[&format!("If-None-Match: {}", get("/map").header("etag"))], "").status == 304
     });

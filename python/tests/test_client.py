@@ -108,3 +108,15 @@ def test_a_secure_cluster_is_known_by_its_token(tmp_path: Path, monkeypatch: pyt
         (tmp_path / "ares").mkdir()
         (tmp_path / "ares/login").write_text(f"{site.servers[0]} {alice}\n")
         assert Cluster().submit(["true"], hold=True).show()["user"] == "alice"
+
+
+def test_a_job_on_two_pages_is_listed_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = iter(
+        [
+            {"jobs": [{"id": 9}, {"id": 8}], "next_page": "archived-first"},
+            {"jobs": [{"id": 8}, {"id": 3}], "next_page": None},
+        ]
+    )
+    with monkeypatch.context() as patched:
+        patched.setattr(cluster._transport, "json", lambda _: next(answers))
+        assert [job["id"] for job in cluster.jobs(ended=True)] == [9, 8, 3]

@@ -103,7 +103,7 @@ async fn a_job_is_submitted_shown_and_steered() {
     }
     let (mut page, mut ids) = (String::new(), Vec::new());
     loop {
-        let listed = get(at, &format!("/v1/jobs?limit=2&user=ann{page}")).await.json();
+        let listed = get(at, &format!("/v1/jobs?order=queue&limit=2&user=ann{page}")).await.json();
         ids.extend(listed["jobs"].as_array().expect("jobs").iter().filter_map(|job| job["id"].as_u64()));
         let Some(next) = listed["next_page"].as_str() else { break };
         page = format!("&page={next}");
@@ -122,6 +122,35 @@ async fn a_job_is_submitted_shown_and_steered() {
     assert_eq!(steer("cancel", "ann").await.reason(), "ALREADY_ENDED");
     let waited = get(at, &format!("/v1/jobs/{}?wait_ms=1", id + 1)).await;
     assert_eq!(waited.json()["state"], "PENDING");
+    let manual = ask(at, "GET /docs", &[("Host", "localhost:8123")], "").await;
+    assert!(manual.text.contains(">at=http://localhost:8123 "), "the page names its own address");
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_walk_has_each_job_once_though_jobs_change_between_its_pages() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = replica(&dir, "first", None).await;
+    let at = running.api_addr.as_str();
+    for (chosen, change) in [("", "release"), ("&ended=true", "cancel")] {
+        let (held, mut wanted) = (json!({ "command": ["true"], "hold": true, "name": change }), Vec::new());
+        for n in 0..6 {
+            wanted.insert(0, submit(at, &format!("{change}-{n}"), &held).await.json()["id"].as_u64().expect("an id"));
+        }
+        let (mut page, mut ids) = (String::new(), Vec::new());
+        loop {
+            let listed = get(at, &format!("/v1/jobs?limit=2&name={change}{chosen}{page}")).await.json();
+            ids.extend(listed["jobs"].as_array().expect("jobs").iter().filter_map(|job| job["id"].as_u64()));
+            // Whatever the order: one that was listed, and one that was not.
+            for id in [wanted[0], wanted[5]].into_iter().filter(|_| page.is_empty()) {
+                let changed = ask(at, &format!("POST /v1/jobs/{id}/{change}"), &[("Ares-User", "ann")], "").await;
+                assert_eq!(changed.status, 204);
+            }
+            let Some(next) = listed["next_page"].as_str() else { break };
+            page = format!("&page={next}");
+        }
+        assert_eq!(ids, wanted, "{change}");
+    }
     running.stop().await;
 }
 

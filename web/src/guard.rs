@@ -16,7 +16,7 @@ use crate::problem::Problem;
 /// needed: so the request must be for an address, or for a name of this replica.
 pub(crate) fn check_site(host: &dyn Host, parts: &Parts) -> Result<(), Problem> {
     let said = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
-    let meant = parts.uri.authority().map(|authority| authority.as_str()).or(said(HOST)).unwrap_or_default();
+    let meant = meant(parts);
     let (name, names) = (host_of(meant), names(host));
     if !is_address(name) && !names.iter().any(|own| own.eq_ignore_ascii_case(name)) {
         let what = format!("Host: {meant:?}; this replica is {}, or an address", names.join(", "));
@@ -28,6 +28,21 @@ pub(crate) fn check_site(host: &dyn Host, parts: &Parts) -> Result<(), Problem> 
         }
         _ => Ok(()),
     }
+}
+
+/// The host and port that a request is for.
+fn meant(parts: &Parts) -> &str {
+    let said = || parts.headers.get(HOST)?.to_str().ok();
+    parts.uri.authority().map(|authority| authority.as_str()).or_else(said).unwrap_or_default()
+}
+
+pub(crate) fn is_encrypted(parts: &Parts) -> bool {
+    parts.extensions.get::<Met>().is_some_and(|met| matches!(met.via, trust::Via::Tls(_)))
+}
+
+/// The replica as the caller addresses it, such as `http://localhost:7401`.
+pub(crate) fn site(parts: &Parts) -> String {
+    format!("{}://{}", if is_encrypted(parts) { "https" } else { "http" }, meant(parts))
 }
 
 /// Refuses changes from other machines in an open cluster, which believes each caller: many programs can be brought to send

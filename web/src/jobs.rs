@@ -22,6 +22,8 @@ use crate::{answer, ids};
 pub(crate) const OUTCOMES: [&str; 5] = ["SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED"];
 /// How long a list goes on to further pages while none of their jobs is chosen.
 const LOOKS: Duration = Duration::from_secs(2);
+/// The first page of a list by falling ids.
+const NEWEST: &str = "newest-first";
 /// Time between two tries to follow a job whose replica lost touch with its group.
 const AGAIN: Duration = Duration::from_millis(100);
 
@@ -31,6 +33,7 @@ struct List {
     ended: bool,
     limit: u32,
     page: String,
+    order: String,
     user: Option<String>,
     tenant: Option<String>,
     name: Option<String>,
@@ -55,6 +58,9 @@ impl List {
 pub(crate) async fn list(asked: &Asked) -> Result<Response<Body>, Problem> {
     let (list, began): (List, Instant) = (asked.parameters()?, Instant::now());
     let (mut page, filter) = (list.page.clone(), list.filter()?);
+    if page.is_empty() && list.order != "queue" {
+        NEWEST.clone_into(&mut page);
+    }
     let ended = list.ended || list.state.as_deref().is_some_and(|state| OUTCOMES.contains(&state));
     let reply = loop {
         let filter = Some(filter.clone());

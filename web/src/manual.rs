@@ -31,8 +31,10 @@ static MANUAL: LazyLock<String> = LazyLock::new(|| {
         .replace("<!-- types -->", &types.collect::<String>())
 });
 
-pub(crate) fn page() -> Response<Body> {
-    let mut page = answer::text(StatusCode::OK, "text/html; charset=utf-8", MANUAL.clone());
+/// `site`: where the reader asked for it.
+pub(crate) fn page(site: &str) -> Response<Body> {
+    let manual = MANUAL.replacen("<!-- site -->", &text(site), 1);
+    let mut page = answer::text(StatusCode::OK, "text/html; charset=utf-8", manual);
     page.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     page
 }

@@ -133,6 +133,7 @@ async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Res
     let user = common.host.name_of(met, &parts.headers);
     let user = user.unwrap_or_else(|| stated().unwrap_or_default().into_owned());
     let calls = Calls::new(inside, met.cloned(), &parts.headers);
+    let site = guard::site(&parts);
     let asked = Asked { calls, parameters, body, headers: parts.headers, user };
     match route {
         Route::ListJobs => jobs::list(&asked).await,
@@ -158,7 +159,7 @@ async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Res
         Route::ShowPolicy => operators::policy(&asked).await,
         Route::SetPolicy => operators::set_policy(&asked).await,
         Route::Version => lists::version(&asked).await,
-        Route::Manual => Ok(manual::page()),
+        Route::Manual => Ok(manual::page(&site)),
         Route::ListKeys => lists::keys(&asked).await,
         Route::WatchKeys => events::watch(&asked, &common).await,
         Route::ShowCluster => lists::cluster(&asked, &common).await,

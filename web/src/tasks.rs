@@ -51,7 +51,7 @@ pub(crate) async fn show(asked: &Asked) -> Result<Response<Body>, Problem> {
 }
 
 /// How many tasks come before the one with this index.
-fn place_of(ranges: &[v1::IndexRange], index: u32) -> Option<u64> {
+pub(crate) fn place_of(ranges: &[v1::IndexRange], index: u32) -> Option<u64> {
     let at = ranges.iter().position(|range| (range.first..=range.last).contains(&index))?;
     let before: u64 = ranges[..at].iter().map(|range| u64::from(range.last - range.first) + 1).sum();
     Some(before + u64::from(index - ranges[at].first))

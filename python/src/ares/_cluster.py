@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from . import _options, _settings
-from ._job import Job, pages
+from ._job import Job, once, pages
 from ._options import Options
 from ._transport import Messages, Request, Transport
 
@@ -72,7 +72,7 @@ class Cluster:
     ) -> Iterator[dict[str, Any]]:
         """Jobs that run or wait, with `ended` also the others, each as `Job.show` returns it."""
         query: dict[str, object] = {"ended": ended, "user": user, "tenant": tenant, "name": name, "state": state}
-        return pages(self._transport, "/v1/jobs", "jobs", query)
+        return once(pages(self._transport, "/v1/jobs", "jobs", query))
 
     def nodes(self) -> Iterator[dict[str, Any]]:
         """The machines with their GPUs, as `ares nodes -o json` prints them."""

@@ -28,6 +28,15 @@ def pages(transport: Transport, path: str, name: str, query: dict[str, object]) 
             return
 
 
+def once(jobs: Iterator[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Without repetitions: a job that goes to history between two pages is listed again there."""
+    seen: set[int] = set()
+    for job in jobs:
+        if job["id"] not in seen:
+            seen.add(job["id"])
+            yield job
+
+
 class Job:
     """A job, an array or one of its tasks. `Cluster.submit` and `Cluster.job` return one."""
 

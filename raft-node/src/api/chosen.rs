@@ -65,6 +65,13 @@ impl List<'_> {
         })
     }
 
+    /// Jobs in memory, also tasks of arrays, from the highest id below this one on.
+    pub fn all_below(&self, below: JobId, room: usize) -> Vec<JobId> {
+        let first = self.filter.ids.iter().map(|range| range.first).min().unwrap_or(0);
+        let jobs = self.state.jobs.range(..below).rev().take_while(|(id, _)| id.0 >= first);
+        jobs.filter(|(_, job)| self.ended || job.value.ended.is_none()).map(|(id, _)| *id).take(room).collect()
+    }
+
     /// Jobs in memory that are no tasks of arrays, from the highest id below this one on.
     pub fn whole_below(&self, below: JobId, room: usize) -> Vec<JobId> {
         let ids = &self.filter.ids;

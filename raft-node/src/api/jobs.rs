@@ -189,7 +189,11 @@ impl v1::jobs_server::Jobs for Api {
         let from = match request.page.as_str() {
             "" if request.by_id => Cursor::ById(JobId(u64::MAX)),
             "" if list.is_of_ended() => Cursor::Ended(JobId(u64::MAX)),
-            page => Cursor::parse(page)?,
+            page => match Cursor::parse(page)? {
+                // The same order, and no starts are worked out.
+                Cursor::Newest(below) if list.is_of_ended() => Cursor::Ended(below),
+                from => from,
+            },
         };
         let age = if request.page.is_empty() { Duration::ZERO } else { OUTLOOK_AGE };
         let outlook = if from.has_starts() { self.outlook(&state, age).await? } else { Arc::default() };

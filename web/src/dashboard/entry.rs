@@ -10,13 +10,13 @@ use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, COOKIE, ORIGIN, SET_COOKIE};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
-use trust::{Met, Via};
 
 use super::Visit;
 use super::frame::{self, Page, Tab, View};
 use super::query::{Query, encoded};
 use super::words::sentence;
 use crate::asked::decoded;
+use crate::guard::is_encrypted;
 use crate::layer::Host;
 use crate::problem::Problem;
 
@@ -35,10 +35,6 @@ pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
 /// Whether a cookie may count: a change must name its origin, which the guard has compared with the host.
 pub(super) fn is_meant(parts: &Parts) -> bool {
     [Method::GET, Method::HEAD].contains(&parts.method) || parts.headers.contains_key(ORIGIN)
-}
-
-fn is_encrypted(parts: &Parts) -> bool {
-    parts.extensions.get::<Met>().is_some_and(|met| matches!(met.via, Via::Tls(_)))
 }
 
 /// Adds the header for which the request's cookie stands.

@@ -16,11 +16,14 @@ use crate::calls::Calls;
 use crate::guard;
 use crate::jobs::{self, Steer};
 use crate::problem::Problem;
+use crate::tasks::place_of;
 
 /// Bytes of the output's end with which the page begins.
 const TAIL: u32 = 65_536;
 /// Most machines of a gang that are listed.
 const PARTS: usize = 64;
+/// Most tasks of an array that are linked, for each way to end.
+const TASKS: usize = 100;
 
 const VERBS: [(Steer, &str); 4] =
     [(Steer::Hold, "hold"), (Steer::Release, "release"), (Steer::Requeue, "requeue"), (Steer::Cancel, "cancel")];
@@ -50,6 +53,48 @@ pub(super) fn name(job: &v1::Job) -> &str {
     job.spec.as_ref().map_or("", |spec| &spec.name)
 }
 
+pub(super) async fn of_task(visit: &Visit<'_>, array: u64, index: u32) -> Result<View, Problem> {
+    let indexes = jobs::found(&visit.calls, array).await?.spec.and_then(|spec| spec.array);
+    let indexes = indexes.ok_or_else(|| Problem::not_found(format!("job {array} is no array")))?;
+    let place = place_of(&indexes.ranges, index);
+    let place = place.ok_or_else(|| Problem::not_found(format!("array {array} has no task {index}")))?;
+    view(visit, array + 1 + place).await
+}
+
+/// Links to the tasks of an array that failed or timed out: their pages have cause and output.
+async fn failures(visit: &Visit<'_>, job: &v1::Job) -> Result<Markup, Problem> {
+    let Some(tasks) = &job.array else { return Ok(html! {}) };
+    let mut cards = Vec::new();
+    for (outcome, title, count) in
+        [("FAILED", "Tasks that failed", tasks.failed), ("TIMED_OUT", "Tasks that timed out", tasks.timed_out)]
+    {
+        if count == 0 {
+            continue;
+        }
+        let (read, outcomes) = (v1::ReadMode::Stale.into(), vec![outcome.to_owned()]);
+        let request = &v1::ListTasksRequest { array_job_id: job.id, read, outcomes };
+        let ended =
+            visit.calls.read(|calls: Calls| async move { calls.jobs().list_tasks(request.clone()).await }).await?;
+        let linked: Vec<u32> = ended.ranges.iter().flat_map(|range| range.first..=range.last).take(TASKS).collect();
+        let more = (count as usize).saturating_sub(linked.len());
+        cards.push(html! {
+            section.card {
+                h2 { (title) " " span.soft { (count) } }
+                p {
+                    @for (nth, index) in linked.iter().enumerate() {
+                        @if nth > 0 { ", " }
+                        a href=(query::of_task(job.id, *index)) { (job.id) "_" (index) }
+                    }
+                }
+                @if more > 0 {
+                    p.soft { "And " (more) " more: " a href={ "/v1/jobs/" (job.id) "/tasks?outcome=" (outcome) } { "all indexes" } "." }
+                }
+            }
+        });
+    }
+    Ok(html! { @for card in cards { (card) } })
+}
+
 pub(super) async fn view(visit: &Visit<'_>, job_id: u64) -> Result<View, Problem> {
     // The first look sees what the reader has just changed.
     let read = if visit.is_refresh() { v1::ReadMode::Stale } else { v1::ReadMode::Linearizable }.into();
@@ -65,6 +110,7 @@ pub(super) async fn view(visit: &Visit<'_>, job_id: u64) -> Result<View, Problem
         (None, Some(clock)) => clock.ran(&job),
         _ => Ran::of_ended(&job),
     };
+    let failures = failures(visit, &job).await?;
     let main = html! {
         div.head {
             h1 { span.soft { "Job " (label(&job)) } " " bdi { (name(&job)) } " " (words::badge(&job.state)) }
@@ -72,6 +118,7 @@ pub(super) async fn view(visit: &Visit<'_>, job_id: u64) -> Result<View, Problem
         }
         p.lead id="verdict" { (verdict(&job, why.as_ref(), ran)) }
         @if let Some(why) = &why { (reasons(why)) }
+        (failures)
         section.card { h2 { "The job" } (described(&job, ran)) }
         @if !job.parts.is_empty() { section.card { h2 { "Machines" } (placement(&job)) } }
         @if !job.attempts.is_empty() { section.card { h2 { "Attempts that have ended" } (attempts(&job)) } }

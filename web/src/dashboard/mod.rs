@@ -44,6 +44,10 @@ pub(crate) enum Route {
     Map,
     Queue,
     Job(u64),
+    /// An array, and an index.
+    Task(u64, u32),
+    /// What stands in place of a job's id.
+    NoJob(String),
     Machine(String),
     Usage,
     Cluster,
@@ -64,7 +68,7 @@ impl Route {
                 [""] => Route::Overview,
                 ["map"] => Route::Map,
                 ["queue"] => Route::Queue,
-                ["jobs", id] => Route::Job(id.parse().ok()?),
+                ["jobs", typed] => Self::of_job(&decoded(typed)),
                 ["machines", name] => Route::Machine(decoded(name)),
                 ["usage"] => Route::Usage,
                 ["cluster"] => Route::Cluster,
@@ -78,6 +82,13 @@ impl Route {
             (&Method::POST, ["jobs", id, verb]) => Route::Steer(id.parse().ok()?, job::steer_named(verb)?),
             _ => return None,
         })
+    }
+
+    /// `17`, or `17_5` for a task of an array.
+    fn of_job(typed: &str) -> Self {
+        let task =
+            || typed.split_once('_').and_then(|(id, index)| Some(Route::Task(id.parse().ok()?, index.parse().ok()?)));
+        typed.parse().map(Route::Job).ok().or_else(task).unwrap_or_else(|| Route::NoJob(typed.to_owned()))
     }
 }
 
@@ -144,6 +155,10 @@ async fn answer(route: Route, visit: &Visit<'_>, kept: &Kept, body: Body) -> Res
         }
         Route::Queue => own(kept.in_turn(visit, queue::chosen(visit)).await?),
         Route::Job(id) => own(kept.in_turn(visit, job::view(visit, id)).await?),
+        Route::Task(array, index) => own(kept.in_turn(visit, job::of_task(visit, array, index)).await?),
+        Route::NoJob(typed) => {
+            return Err(Problem::not_found(format!("{typed:?} is no id of a job, such as 17, or 17_5 for a task")));
+        }
         Route::Usage => own(kept.in_turn(visit, usage::view(visit)).await?),
         Route::Cluster => own(kept.in_turn(visit, cluster::view(visit)).await?),
     };
@@ -155,12 +170,13 @@ fn own(view: View) -> Arc<Page> {
     Arc::new(Page::of(&view))
 }
 
-/// The address of the job with this id, or else of the machine with this name.
+/// The address of the job or task with this id, or else of the machine with this name.
 fn found(typed: &str) -> String {
-    match typed.parse() {
+    match Route::of_job(typed) {
         _ if typed.is_empty() => "/".to_owned(),
-        Ok(id) => query::of_job(id),
-        Err(_) => query::of_machine(typed),
+        Route::Job(id) => query::of_job(id),
+        Route::Task(array, index) => query::of_task(array, index),
+        _ => query::of_machine(typed),
     }
 }
 

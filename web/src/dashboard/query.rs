@@ -47,6 +47,10 @@ pub(super) fn of_job(id: u64) -> String {
     format!("/jobs/{id}")
 }
 
+pub(super) fn of_task(array: u64, index: u32) -> String {
+    format!("/jobs/{array}_{index}")
+}
+
 pub(super) fn of_machine(name: &str) -> String {
     format!("/machines/{}", encoded(name))
 }

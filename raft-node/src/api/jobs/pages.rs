@@ -160,6 +160,11 @@ impl Api {
                 let looked = live(&ids);
                 last_of(&ids, looked).map_or(Cursor::End, Cursor::ById)
             }
+            Cursor::Newest(below) => {
+                let ids = list.all_below(below, room);
+                let looked = live(&ids);
+                last_of(&ids, looked).map_or(Cursor::Archived(None), Cursor::Newest)
+            }
             Cursor::Ended(below) => {
                 let ids: Vec<JobId> = state
                     .jobs
@@ -204,7 +209,10 @@ impl Api {
 
 /// The rest of the queue's order behind the last page of a long list: otherwise each page would work it out from its beginning.
 #[derive(Clone, Default)]
-pub(in crate::api) struct Orders(Arc<Mutex<Option<(Cursor, Instant, Vec<JobId>)>>>);
+pub(in crate::api) struct Orders(Arc<Mutex<Option<KeptOrder>>>);
+
+/// For which page, since when, and the jobs.
+type KeptOrder = (Cursor, Instant, Vec<JobId>);
 
 impl Orders {
     /// The order from the cursor's job on, if that is deep in the queue.
@@ -222,7 +230,7 @@ impl Orders {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<(Cursor, Instant, Vec<JobId>)>> {
+    fn lock(&self) -> MutexGuard<'_, Option<KeptOrder>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -311,6 +319,9 @@ pub(super) enum Cursor {
     Archived(Option<HistoryKey>),
     /// Of a list by ids, which has no other section.
     ById(JobId),
+    /// All jobs in memory by falling ids, in place of the sections before history. A job keeps its place there until it
+    /// goes to history, which follows: so a walk misses none. The page `newest-first` begins such a list.
+    Newest(JobId),
     End,
 }
 
@@ -321,7 +332,7 @@ impl Cursor {
 
     /// Whether its jobs are shown with their expected starts.
     pub(super) fn has_starts(self) -> bool {
-        matches!(self, Cursor::Leased(_) | Cursor::Queued { .. } | Cursor::Waiting(_))
+        matches!(self, Cursor::Leased(_) | Cursor::Queued { .. } | Cursor::Waiting(_) | Cursor::Newest(_))
     }
 
     pub(super) fn parse(page: &str) -> Result<Self, Status> {
@@ -349,6 +360,8 @@ impl Cursor {
             "waiting" => Cursor::Waiting(JobId(number(rest)?)),
             "ended" => Cursor::Ended(JobId(number(rest)?)),
             "id" => Cursor::ById(JobId(number(rest)?)),
+            "newest" if rest == "first" => Cursor::Newest(JobId(u64::MAX)),
+            "newest" => Cursor::Newest(JobId(number(rest)?)),
             "archived" if rest == "first" => Cursor::Archived(None),
             "archived" => {
                 let (bucket, job) = rest.split_once('-').ok_or_else(refuse)?;
@@ -368,6 +381,7 @@ impl std::fmt::Display for Cursor {
             Cursor::Waiting(job) => write!(f, "waiting-{job}"),
             Cursor::Ended(job) => write!(f, "ended-{job}"),
             Cursor::ById(job) => write!(f, "id-{job}"),
+            Cursor::Newest(job) => write!(f, "newest-{job}"),
             Cursor::Archived(None) => f.write_str("archived-first"),
             Cursor::Archived(Some(key)) => write!(f, "archived-{}-{}", key.bucket, key.job),
             Cursor::End => Ok(()),
@@ -468,6 +482,7 @@ mod tests {
         for page in ["leased-7", "queued-5-12", "waiting-3", "ended-9", "id-9", "archived-first", "archived-4-9"] {
             assert_eq!(Cursor::parse(page).map(|cursor| cursor.to_string()).map_err(|_| ()), Ok(page.to_owned()));
         }
+        assert_eq!(Cursor::parse(&Cursor::Newest(JobId(9)).to_string()).ok(), Some(Cursor::Newest(JobId(9))));
         for page in ["queued-5", "queued-5-x", "queued", "nothing-1"] {
             assert!(Cursor::parse(page).is_err(), "{page}");
         }
