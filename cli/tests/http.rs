@@ -116,3 +116,121 @@ fn a_submission_that_can_not_do_what_it_means_is_refused_and_a_repeated_one_has_
     cluster.submit(&["--hold"], "true");
     assert_eq!(revision(200), first, "events from there on tell how the job ends");
 }
+
+fn post(cluster: &Cluster, path: &str, body: Value, status: u16) -> Value {
+    serde_json::from_str(&ask(cluster, &format!("POST {path}"), &body.to_string(), status)).expect("JSON")
+}
+
+/// The ids of a list, the lowest first.
+fn listed(cluster: &Cluster, query: &str) -> Vec<u64> {
+    let (mut ids, mut page) = (Vec::new(), String::new());
+    loop {
+        let answer = get(cluster, &format!("/v1/jobs?{query}&page={page}"));
+        ids.extend(answer["jobs"].as_array().expect("a list").iter().filter_map(|job| job["id"].as_u64()));
+        let Some(next) = answer["next_page"].as_str() else { break };
+        page = next.to_owned();
+    }
+    ids.sort_unstable();
+    ids
+}
+
+#[test]
+fn a_sweep_is_read_chosen_and_run_again() {
+    let cluster = Cluster::with_machines();
+    let id = |job: Value| post(&cluster, "/v1/jobs", job, 201)["id"].as_u64().expect("an id");
+    let sweep = id(json!({
+        "command": ["sh", "-c", "test $ARES_TASK_INDEX != 1"],
+        "items": [{ "lr": 0.1 }, { "lr": 0.01 }, "last"],
+        "labels": { "run": "r7", "stage": "fit" },
+        "retries": 0,
+        "hold": true,
+    }));
+    let other = id(json!({ "command": ["true"], "labels": { "run": "r8" }, "hold": true }));
+    let item = |array: &Value| get(&cluster, &format!("/v1/jobs/{array}/tasks/1"))["array"]["item"].clone();
+    assert_eq!(item(&sweep.into()), json!({ "lr": 0.01 }), "before its start");
+    ask(&cluster, &format!("POST /v1/jobs/{sweep}/release"), "", 204);
+    cluster.until_state(&sweep.to_string(), "FAILED");
+    assert_eq!(cluster.json(&["show", &format!("{sweep}_2")])["array"]["item"], "last");
+    let failed = get(&cluster, &format!("/v1/jobs?state=FAILED&jobs={}", sweep + 2));
+    assert_eq!(failed["jobs"][0]["array"]["item"], json!({ "lr": 0.01 }), "in a list");
+
+    let ended = get(&cluster, &format!("/v1/jobs/{sweep}"))["ended"].as_str().expect("a time").to_owned();
+    for (query, wanted) in [
+        ("label=run", vec![other]),
+        ("label=run=r*&ended=true&whole=true&mine=true", vec![sweep, other]),
+        ("label=run=r7&label=stage&ended=true", (sweep..sweep + 4).collect()),
+        ("label=run=r8&label=stage&ended=true", vec![]),
+        ("state=PENDING,FAILED", vec![sweep, sweep + 2, other]),
+        (format!("since={ended}&whole=true").as_str(), vec![sweep]),
+        (format!("until={ended}&whole=true").as_str(), vec![]),
+        ("since=2100-01-01T00:00:00Z&state=FAILED&state=PENDING", vec![other]),
+    ] {
+        assert_eq!(listed(&cluster, query), wanted, "{query}");
+    }
+
+    let again = format!("/v1/jobs/{sweep}/resubmit");
+    let once = |status| {
+        let (body, key) = (r#"{"failed": true, "limit_ms": 60000}"#, "Idempotency-Key: again\r\n");
+        serde_json::from_str::<Value>(&ask_with(&cluster, &format!("POST {again}"), key, body, status)).expect("JSON")
+    };
+    let new = once(201);
+    assert_eq!(once(200), new);
+    let shown = get(&cluster, &format!("/v1/jobs/{}", new["submitted"][0]));
+    assert_eq!(
+        [&shown["again_of"], &shown["array"]["tasks"], &shown["limit_ms"]],
+        [&json!(sweep), &json!(1), &json!(60_000)]
+    );
+    assert_eq!(item(&shown["id"]), json!({ "lr": 0.01 }));
+    for none in [json!({ "cancelled": true }), json!({ "failed": true, "indexes": [[2, 9]] })] {
+        assert_eq!(post(&cluster, &again, none, 200), json!({ "submitted": [] }));
+    }
+    ask(&cluster, &format!("POST /v1/jobs/{}/resubmit", sweep + 1), "", 201);
+    assert_eq!(post(&cluster, &format!("/v1/jobs/{other}/resubmit"), json!({}), 409)["reason"], "CONFLICT");
+    let late = post(&cluster, &format!("/v1/jobs/{sweep}/update"), json!({ "nice": 1 }), 409);
+    assert!(late["advice"].as_str().is_some_and(|advice| advice.contains("/resubmit")), "{late}");
+
+    // Each 64 ranges of tasks take an array.
+    let wide = id(json!({ "command": ["true"], "array": [[0, 199]], "hold": true }));
+    ask(&cluster, &format!("POST /v1/jobs/{wide}/cancel"), "", 204);
+    let even: Vec<_> = (0..100).map(|n| (2 * n, 2 * n)).collect();
+    let body = json!({ "indexes": even, "after": [{ "kind": "afterok", "job": other }] });
+    let new = post(&cluster, &format!("/v1/jobs/{wide}/resubmit"), body, 201);
+    let tasks = |id: &Value| get(&cluster, &format!("/v1/jobs/{id}"))["array"]["tasks"].clone();
+    assert_eq!(new["submitted"].as_array().expect("ids").iter().map(tasks).collect::<Vec<_>>(), [64, 36]);
+}
+
+#[test]
+fn a_job_is_updated_and_refusals_name_what_was_sent() {
+    let cluster = Cluster::start();
+    let id = |job: Value| post(&cluster, "/v1/jobs", job, 201)["id"].clone();
+    let parent = id(json!({ "command": ["true"], "hold": true }));
+    let job = id(json!({ "command": ["true"], "gpus": 2.0, "array": [[0, 9]] }));
+    let (path, after) = (format!("/v1/jobs/{job}/update"), json!([{ "kind": "afterok", "job": parent }]));
+    let mut changes =
+        json!({ "limit_ms": 60_000, "priority": -2, "mem_mib_per_rank": 512, "after": after, "labels": { "a": "b" } });
+    let wanted = changes.clone();
+    (changes["gpus"], changes["array_limit"]) = (4.into(), 2.into());
+    assert_eq!(post(&cluster, &path, changes, 200)["id"], job);
+    let shown = get(&cluster, &format!("/v1/jobs/{job}"));
+    wanted.as_object().expect("keys").iter().for_each(|(key, value)| assert_eq!(&shown[key], value, "{key}"));
+    assert_eq!(shown["gpus_per_rank"], 4);
+
+    let path = path.as_str();
+    for (path, body, status, field, part) in [
+        (path, json!({}), 400, "body", "nothing to change"),
+        (path, json!({ "gpu": 1 }), 400, "gpu", "did you mean gpus?"),
+        (path, json!({ "priority_class": "nope" }), 404, "priority_class", "nope"),
+        ("/v1/jobs", json!({ "command": ["a"], "gpus": 100_000 }), 400, "gpus", "100000"),
+        (
+            "/v1/jobs",
+            json!({ "command": ["a"], "deadline": "2020-01-01T00:00:00Z" }),
+            400,
+            "deadline",
+            "is 2020-01-01T",
+        ),
+    ] {
+        let refusal = post(&cluster, path, body, status);
+        let wrong = &refusal["fields"][0];
+        assert!(wrong["field"] == field && wrong["detail"].as_str().is_some_and(|it| it.contains(part)), "{refusal}");
+    }
+}

@@ -18,6 +18,8 @@ pub struct Facts<'a> {
     pub nodes: Vec<&'a str>,
     /// 0 = it has not ended.
     pub ended_unix_ms: i64,
+    /// Keys and values, as far as the reader sees them.
+    pub labels: Vec<(&'a str, &'a str)>,
 }
 
 /// The state that an array's remaining tasks are in, whatever its others do.
@@ -25,7 +27,7 @@ pub const PENDING: &str = "PENDING";
 
 impl JobFilter {
     pub fn has(&self, job: &Facts<'_>) -> bool {
-        let Self { users, tenants, names, states, nodes, since_unix_ms, until_unix_ms, ids, whole } = self;
+        let Self { users, tenants, names, states, nodes, since_unix_ms, until_unix_ms, ids, whole, labels } = self;
         let is_within = || {
             let ended = job.ended_unix_ms;
             ended == 0 || ended >= *since_unix_ms && (*until_unix_ms == 0 || ended < *until_unix_ms)
@@ -36,9 +38,15 @@ impl JobFilter {
             && is_one(states, |state| state == job.state || job.has_rest && state == PENDING)
             && is_one(nodes, |node| job.nodes.contains(&node.as_str()))
             && is_one(ids, |range| has_id(range, job.id) || has_id(range, job.array))
+            && labels.iter().all(|label| has_label(&job.labels, label))
             && is_within()
             && !(*whole && job.array != 0)
     }
+}
+
+fn has_label(labels: &[(&str, &str)], wanted: &str) -> bool {
+    let (key, pattern) = wanted.split_once('=').unwrap_or((wanted, "*"));
+    labels.iter().any(|(its, value)| *its == key && is_like(value, pattern))
 }
 
 fn has_id(range: &IdRange, id: u64) -> bool {
@@ -75,6 +83,7 @@ mod tests {
             name: "train-7",
             state: "RUNNING",
             nodes: vec!["n1", "n2"],
+            labels: vec![("run", "a=7"), ("stage", "fit")],
             ..Facts::default()
         };
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
@@ -89,6 +98,8 @@ mod tests {
             (JobFilter { tenants: texts(&["other"]), ..Default::default() }, false),
             (JobFilter { ids: ids(17, 17), ..Default::default() }, true),
             (JobFilter { ids: ids(0, 16), ..Default::default() }, false),
+            (JobFilter { labels: texts(&["run=a=*", "stage"]), ..Default::default() }, true),
+            (JobFilter { labels: texts(&["run", "stage=eval"]), ..Default::default() }, false),
             (JobFilter { whole: true, ..Default::default() }, false),
             (JobFilter { since_unix_ms: 9, ..Default::default() }, true),
         ] {

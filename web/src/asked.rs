@@ -81,6 +81,12 @@ pub(crate) fn parameters(operation: &'static Value, path: &[(String, String)], q
             continue;
         };
         let value = typed(&parameter["schema"], text);
+        // A list may be given in several parts.
+        if let (Some(Value::Array(before)), Value::Array(more)) = (found.get_mut(&name), &value) {
+            schema::check(&value, &parameter["schema"], &name, &mut faults);
+            before.extend_from_slice(more);
+            continue;
+        }
         schema::check(&value, &parameter["schema"], &name, &mut faults);
         if found.insert(name.clone(), value).is_some() {
             faults.push((name, "it is given twice".to_owned()));
@@ -106,6 +112,9 @@ pub(crate) fn check_headers(operation: &'static Value, headers: &HeaderMap) -> R
 fn typed(schema: &Value, text: String) -> Value {
     let typed = match schema["type"].as_str() {
         Some("integer") => text.parse::<i64>().ok().map(Value::from),
+        // Other texts may have commas of their own.
+        Some("array") if schema["items"]["enum"].is_array() => Some(text.split(',').collect()),
+        Some("array") => Some(Value::from(vec![text.as_str()])),
         Some("boolean") => text.parse::<bool>().ok().map(Value::from),
         _ => None,
     };
@@ -136,10 +145,11 @@ pub(crate) async fn body(operation: &'static Value, headers: &HeaderMap, body: B
         Problem::new(StatusCode::REQUEST_TIMEOUT, reason::INVALID_ARGUMENT, what)
     })?;
     let read = read.map_err(|error| match error.is::<LengthLimitError>() {
-        true => too_large("more bytes"),
+        true => too_large(&format!("more than {BODY_BYTES} bytes")),
         false => Problem::of_request(format!("the body broke off: {error}")),
     })?;
-    let value = parsed(&read.to_bytes()).map_err(|what| Problem::of_field("body", what))?;
+    let mut value = parsed(&read.to_bytes()).map_err(|what| Problem::of_field("body", what))?;
+    schema::make_integers(&mut value, schema);
     let mut faults = Vec::new();
     schema::check(&value, schema, "", &mut faults);
     if faults.is_empty() { Ok(value) } else { Err(Problem::of_fields(faults)) }
@@ -193,13 +203,15 @@ mod tests {
         let list = operation("/v1/jobs", "get");
         let read = parameters(list, &[], "limit=7&user=ann+lee&ended=true&page=queued-5%2D1").expect("they fit");
         assert_eq!(read, json!({ "limit": 7, "user": "ann lee", "ended": true, "page": "queued-5-1" }));
+        let read = parameters(list, &[], "state=LOST,FAILED&label=a=1,2&state=RUNNING&label=b").expect("they fit");
+        assert_eq!(read, json!({ "state": ["LOST", "FAILED", "RUNNING"], "label": ["a=1,2", "b"] }));
         let path = [("id".to_owned(), "17".to_owned())];
         assert_eq!(parameters(operation("/v1/jobs/{id}", "get"), &path, "").expect("it fits"), json!({ "id": 17 }));
         for (query, field, part) in [
             ("limit=5000", "limit", "5000; at most 1000"),
             ("limit=many", "limit", "\"many\"; it takes a value of type integer"),
             ("ended=1", "ended", "boolean"),
-            ("state=DONE", "state", "PENDING, STARTING"),
+            ("state=DONE", "state[0]", "PENDING, STARTING"),
             ("colour=red", "colour", "there is ended, limit"),
             ("limit=1&limit=2", "limit", "twice"),
         ] {

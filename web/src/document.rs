@@ -7,7 +7,11 @@ use serde_json::Value;
 const PATHS: &str = include_str!("../openapi/paths.json");
 const SCHEMAS: &str = include_str!("../openapi/schemas.json");
 /// Further paths, each file with the schemas that only they have.
-const PARTS: [&str; 2] = [include_str!("../openapi/output.json"), include_str!("../openapi/operators.json")];
+const PARTS: [&str; 3] = [
+    include_str!("../openapi/changes.json"),
+    include_str!("../openapi/output.json"),
+    include_str!("../openapi/operators.json"),
+];
 
 pub(crate) static DOCUMENT: LazyLock<Value> = LazyLock::new(|| {
     let read = |text: &str| serde_json::from_str::<Value>(text).expect("the tests read it");

@@ -15,7 +15,7 @@ use crate::calls::Calls;
 use crate::events::place;
 use crate::layer::Common;
 use crate::problem::Problem;
-use crate::submission::{Submission, in_its_words};
+use crate::submission::{Submission, as_sent};
 use crate::{answer, ids};
 
 /// The states of jobs that have ended.
@@ -37,18 +37,35 @@ struct List {
     user: Option<String>,
     tenant: Option<String>,
     name: Option<String>,
-    state: Option<String>,
+    state: Vec<String>,
+    label: Vec<String>,
+    since: Option<String>,
+    until: Option<String>,
     jobs: Option<String>,
+    mine: bool,
+    whole: bool,
 }
 
 impl List {
-    fn filter(&self) -> Result<v1::JobFilter, Problem> {
+    fn filter(&self, caller: &str) -> Result<v1::JobFilter, Problem> {
+        // The document has them checked. To a filter 0 is no time at all.
+        let ms = |time: &Option<String>| Some(time.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond().max(1));
+        let (since, until) = (ms(&self.since), ms(&self.until));
+        if let (true, Some(user)) = (self.mine, &self.user) {
+            return Err(Problem::of_field("user", format!("{user:?} beside mine; name either")));
+        }
+        let caller = if caller.is_empty() { "anonymous" } else { caller };
+        let is_of_ended = self.state.is_empty() && since.or(until).is_some();
         let one = |wanted: &Option<String>| wanted.iter().cloned().collect();
         Ok(v1::JobFilter {
-            users: one(&self.user),
+            users: if self.mine { vec![caller.to_owned()] } else { one(&self.user) },
             tenants: one(&self.tenant),
             names: one(&self.name),
-            states: one(&self.state),
+            states: if is_of_ended { OUTCOMES.map(str::to_owned).to_vec() } else { self.state.clone() },
+            labels: self.label.clone(),
+            since_unix_ms: since.unwrap_or_default(),
+            until_unix_ms: until.unwrap_or_default(),
+            whole: self.whole,
             ids: self.jobs.as_deref().map(ids::parse).transpose()?.unwrap_or_default(),
             ..Default::default()
         })
@@ -57,11 +74,11 @@ impl List {
 
 pub(crate) async fn list(asked: &Asked) -> Result<Response<Body>, Problem> {
     let (list, began): (List, Instant) = (asked.parameters()?, Instant::now());
-    let (mut page, filter) = (list.page.clone(), list.filter()?);
+    let (mut page, filter) = (list.page.clone(), list.filter(&asked.user)?);
     if page.is_empty() && list.order != "queue" {
         NEWEST.clone_into(&mut page);
     }
-    let ended = list.ended || list.state.as_deref().is_some_and(|state| OUTCOMES.contains(&state));
+    let ended = list.ended || filter.states.iter().any(|state| OUTCOMES.contains(&state.as_str()));
     let reply = loop {
         let filter = Some(filter.clone());
         let request = v1::ListJobsRequest { ended, limit: list.limit, page, filter, ..Default::default() };
@@ -170,7 +187,7 @@ pub(crate) async fn submit(asked: &Asked) -> Result<Response<Body>, Problem> {
         let request = request.clone();
         async move { calls.jobs().submit_job(request).await }
     };
-    let mut reply = asked.calls.change(call).await.map_err(in_its_words)?;
+    let mut reply = asked.calls.change(call).await.map_err(|problem| as_sent(problem, &asked.body))?;
     // A caller that lost the first answer follows its job from this revision, and the job may have ended by now.
     if reply.replayed
         && let Ok(job) = found(&asked.calls, reply.job_id).await
@@ -195,7 +212,7 @@ pub(crate) async fn preview(asked: &Asked) -> Result<Response<Body>, Problem> {
         let request = request.clone();
         async move { calls.jobs().preview_job(request).await }
     };
-    let why = asked.calls.read(call).await.map_err(in_its_words)?;
+    let why = asked.calls.read(call).await.map_err(|problem| as_sent(problem, &asked.body))?;
     Ok(answer::json(StatusCode::OK, &proto::json::why(&why)))
 }
 

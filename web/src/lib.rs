@@ -4,6 +4,7 @@
 //! calls that it makes, and what they mean is decided in one place. The document in `openapi/` says what may be asked and
 //! what is answered: requests are checked against it.
 
+mod advice;
 mod answer;
 mod asked;
 mod calls;
@@ -22,10 +23,12 @@ mod manual;
 mod operators;
 mod problem;
 mod reports;
+mod resubmit;
 mod routes;
 mod schema;
 mod source;
 mod submission;
 mod tasks;
+mod update;
 
 pub use layer::{Host, Http};

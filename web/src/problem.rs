@@ -11,7 +11,7 @@ use tonic::codegen::http::{HeaderValue, Response, StatusCode};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use crate::answer;
+use crate::{advice, answer};
 
 const KIND: &str = "application/problem+json";
 
@@ -78,7 +78,7 @@ impl Problem {
             "status": self.status.as_u16(),
             "reason": self.reason,
             "detail": self.detail,
-            "advice": reason::find(&self.reason).map(|reason| reason.advice),
+            "advice": advice::of(self),
             "fields": fields.collect::<Vec<_>>(),
             "retry_after_ms": self.retry_after.map(|after| after.as_millis() as u64),
         })
@@ -105,10 +105,14 @@ impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         let violations = status.get_details_bad_request().map(|wrong| wrong.field_violations).unwrap_or_default();
         let Failure { code, reason, message, retry_after, .. } = Failure::from(status);
+        let detail = match reason == reason::REQUEST_MISMATCH.name {
+            true => "this Idempotency-Key was used before, for another request".to_owned(),
+            false => message,
+        };
         Self {
             status: status_of(code),
             reason: if reason.is_empty() { "INTERNAL".to_owned() } else { reason },
-            detail: message,
+            detail,
             fields: violations.into_iter().map(|wrong| (wrong.field, wrong.description)).collect(),
             retry_after,
             allow: String::new(),

@@ -11,7 +11,7 @@ use crate::document::{DOCUMENT, operation};
 use crate::layer::Common;
 use crate::operators::{self, Kind};
 use crate::problem::Problem;
-use crate::{answer, dashboard, events, files, guard, jobs, lists, logs, manual, reports, tasks};
+use crate::{answer, dashboard, events, files, guard, jobs, lists, logs, manual, reports, resubmit, tasks, update};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
@@ -21,6 +21,8 @@ enum Route {
     ShowJob,
     WhyJob,
     Steer(jobs::Steer),
+    UpdateJob,
+    ResubmitJob,
     ReadLogs,
     ListFiles,
     FetchFile,
@@ -63,6 +65,8 @@ const ROUTES: &[(Route, &str, &str)] = &[
     (Route::Steer(jobs::Steer::Hold), "post", "/v1/jobs/{id}/hold"),
     (Route::Steer(jobs::Steer::Release), "post", "/v1/jobs/{id}/release"),
     (Route::Steer(jobs::Steer::Requeue), "post", "/v1/jobs/{id}/requeue"),
+    (Route::UpdateJob, "post", "/v1/jobs/{id}/update"),
+    (Route::ResubmitJob, "post", "/v1/jobs/{id}/resubmit"),
     (Route::ReadLogs, "get", "/v1/jobs/{id}/logs"),
     (Route::ListFiles, "get", "/v1/jobs/{id}/files"),
     (Route::FetchFile, "get", "/v1/jobs/{id}/files/{path}"),
@@ -142,6 +146,8 @@ async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Res
         Route::ShowJob => jobs::show(&asked, &common).await,
         Route::WhyJob => jobs::why(&asked).await,
         Route::Steer(how) => jobs::steer(&asked, how).await,
+        Route::UpdateJob => update::update(&asked).await,
+        Route::ResubmitJob => resubmit::resubmit(&asked).await,
         Route::ReadLogs => logs::read(&asked, &common).await,
         Route::ListFiles => files::list(&asked, &common).await,
         Route::FetchFile => files::fetch(&asked, &common).await,

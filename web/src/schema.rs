@@ -10,6 +10,8 @@ use crate::problem::Fault;
 const SHOWN: usize = 64;
 /// Most faults that are told: a large body may have a million.
 const FAULTS: usize = 32;
+/// Most names of fields that a fault lists.
+const NAMED: usize = 16;
 
 /// Adds what is wrong with the value. `field`: its name, empty for the whole.
 pub(crate) fn check(value: &Value, schema: &'static Value, field: &str, faults: &mut Vec<Fault>) {
@@ -70,9 +72,40 @@ fn object(value: &Value, schema: &'static Value, field: &str, faults: &mut Vec<F
             None => {
                 let names: Vec<&str> = known.as_object().into_iter().flatten().map(|(name, _)| name.as_str()).collect();
                 let key: String = key.chars().take(SHOWN).collect();
-                refuse(&name(&key), format!("there is no such field; there is {}", names.join(", ")), faults);
+                refuse(&name(&key), format!("there is no such field; {}", instead(&key, &names)), faults);
             }
         }
+    }
+}
+
+/// The name that was probably meant, or all if they are few.
+fn instead(wrong: &str, names: &[&str]) -> String {
+    let alike = names.iter().map(|name| (strsim::jaro_winkler(wrong, name), name));
+    match alike.filter(|(likeness, _)| *likeness > 0.85).max_by(|a, b| a.0.total_cmp(&b.0)) {
+        Some((_, name)) => format!("did you mean {name}?"),
+        None if names.len() > NAMED => "/docs lists them".to_owned(),
+        None => format!("there is {}", names.join(", ")),
+    }
+}
+
+/// Makes `2.0` a `2` where an integer is wanted: to JSON Schema they are the same.
+pub(crate) fn make_integers(value: &mut Value, schema: &'static Value) {
+    /// Above this a float is not exact.
+    const EXACT: f64 = (1u64 << 53) as f64;
+    let schema = resolved(schema);
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| make_integers(item, &schema["items"])),
+        Value::Object(keys) => {
+            for (key, inner) in keys {
+                make_integers(inner, schema["properties"].get(key).unwrap_or(&schema["additionalProperties"]));
+            }
+        }
+        _ if value.is_f64() && types(schema).contains(&"integer") => {
+            if let Some(whole) = value.as_f64().filter(|number| number.fract() == 0.0 && number.abs() <= EXACT) {
+                *value = Value::from(whole as i64);
+            }
+        }
+        _ => {}
     }
 }
 
@@ -159,7 +192,7 @@ mod tests {
             ("retries", "-1; at least 0"),
             ("begin", "\"tomorrow\"; it takes a time"),
             ("after[0].kind", "afterok, afterany"),
-            ("gpuz", "no such field"),
+            ("gpuz", "no such field; did you mean gpus?"),
         ] {
             assert!(told.iter().any(|(its, what)| its == field && what.contains(part)), "{field}: {told:?}");
         }
@@ -169,6 +202,13 @@ mod tests {
         let long = json!({ "command": "x".repeat(100_000) });
         assert!(faults(&long, "Submission")[0].1.len() < 200);
         assert_eq!(faults(&json!({ "command": vec![0; 100_000] }), "Submission").len(), FAULTS);
+    }
+
+    #[test]
+    fn a_whole_number_is_an_integer_where_one_is_wanted() {
+        let mut job = json!({ "gpus": 2.0, "nodes": 1.5, "array": [[0.0, 1]], "items": [{ "lr": 1.0 }] });
+        make_integers(&mut job, &DOCUMENT["components"]["schemas"]["Submission"]);
+        assert_eq!(job, json!({ "gpus": 2, "nodes": 1.5, "array": [[0, 1]], "items": [{ "lr": 1.0 }] }));
     }
 
     /// The documents that `-o json` prints are the answers. A new key needs a line in `openapi/schemas.json`.

@@ -2,8 +2,9 @@
 
 use std::collections::HashMap;
 
-use proto::v1;
+use proto::{reason, v1};
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::document::is_submitted;
 use crate::problem::{Fault, Problem};
@@ -51,7 +52,7 @@ pub(crate) struct Submission {
     reservation: String,
     array: Vec<(u32, u32)>,
     array_limit: u32,
-    items: Vec<serde_json::Value>,
+    items: Vec<Value>,
     labels: HashMap<String, String>,
     env: HashMap<String, String>,
     directory: String,
@@ -75,11 +76,17 @@ struct Warning {
 }
 
 #[derive(Debug, Deserialize)]
-struct After {
+pub(crate) struct After {
     kind: String,
     job: u64,
     #[serde(default)]
     delay_ms: u64,
+}
+
+impl From<&After> for v1::After {
+    fn from(after: &After) -> Self {
+        Self { kind: after.kind.clone(), job_id: after.job, delay_ms: after.delay_ms }
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -133,11 +140,6 @@ impl Submission {
             max_ms: self.retry_max_ms,
             on_exit: self.retry_on.clone(),
         };
-        let after = self.after.iter().map(|after| v1::After {
-            kind: after.kind.clone(),
-            job_id: after.job,
-            delay_ms: after.delay_ms,
-        });
         Ok(v1::JobSpec {
             name: self.name.clone(),
             priority: self.priority,
@@ -153,7 +155,7 @@ impl Submission {
             hold: self.hold,
             begin_unix_ms: ms(&self.begin),
             deadline_unix_ms: ms(&self.deadline),
-            after: after.collect(),
+            after: self.after.iter().map(v1::After::from).collect(),
             priority_class: self.priority_class.clone(),
             checkpoint_signal: self.checkpoint_signal,
             reservation: self.reservation.clone(),
@@ -269,8 +271,38 @@ fn named(field: &str) -> &str {
     NAMES.iter().find(|(theirs, _)| *theirs == field).map_or(field, |known| known.1)
 }
 
+/// The cluster's refusal of this body, with the fields that it has, and times as it writes them.
+pub(crate) fn as_sent(problem: Problem, body: &Value) -> Problem {
+    let problem = in_its_words(problem);
+    // With more ranks the cluster speaks of another number than was sent.
+    let has_one_rank = body["ranks_per_node"].as_u64().is_none_or(|ranks| ranks <= 1);
+    let gpus = ["gpus", "gpus_per_node"].into_iter().find(|field| body.get(field).is_some() && has_one_rank);
+    let is_of_class = problem.reason == reason::PRIORITY_UNKNOWN.name;
+    let is_of_times = problem.reason == reason::DEADLINE_TOO_SOON.name;
+    let sent = |text: &String| match gpus {
+        _ if is_of_times => with_times(text),
+        _ if is_of_class && text.starts_with("priority") => text.replacen("priority", "priority_class", 1),
+        Some(gpus) => text.replace("gpus_per_rank", gpus),
+        None => text.clone(),
+    };
+    let fields = problem.fields.iter().map(|(field, what)| (sent(field), sent(what))).collect();
+    Problem { detail: sent(&problem.detail), fields, ..problem }
+}
+
+/// `is 1577836800000; the job starts at 1798237537219 at the earliest`, with times that people read.
+fn with_times(text: &str) -> String {
+    let words: Vec<&str> = text.split(' ').collect();
+    let told = |(at, word): (usize, &&str)| {
+        let number = word.trim_end_matches(';');
+        let is_time = at > 0 && ["is", "at"].contains(&words[at - 1]);
+        let time = number.parse::<i64>().ok().filter(|_| is_time);
+        time.map_or_else(|| (*word).to_owned(), |ms| format!("{}{}", proto::json::time(ms), &word[number.len()..]))
+    };
+    words.iter().enumerate().map(told).collect::<Vec<_>>().join(" ")
+}
+
 /// The cluster's refusal of a submission, in the names of its fields.
-pub(crate) fn in_its_words(problem: Problem) -> Problem {
+fn in_its_words(problem: Problem) -> Problem {
     let word = |word: &str| {
         let field = word.trim_end_matches([':', ',', ';']);
         format!("{}{}", named(field), &word[field.len()..])
@@ -293,8 +325,8 @@ pub(crate) fn in_its_words(problem: Problem) -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use proto::{error, reason};
-    use serde_json::{Value, json};
+    use proto::error;
+    use serde_json::json;
 
     use super::*;
     use crate::document::DOCUMENT;

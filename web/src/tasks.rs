@@ -30,14 +30,18 @@ pub(crate) async fn ended(asked: &Asked) -> Result<Response<Body>, Problem> {
     let Wanted { id, outcome, .. } = asked.parameters()?;
     ranges(&asked.calls, id).await?;
     let outcomes = if outcome.is_empty() { jobs::OUTCOMES.map(str::to_owned).to_vec() } else { vec![outcome] };
+    let reply = that_ended(&asked.calls, id, outcomes).await?;
+    let indexes: Vec<_> = reply.ranges.iter().map(|range| (range.first, range.last)).collect();
+    Ok(answer::json(StatusCode::OK, &json!({ "indexes": indexes, "more": reply.more })))
+}
+
+pub(crate) async fn that_ended(calls: &Calls, id: u64, outcomes: Vec<String>) -> Result<v1::ListTasksReply, Problem> {
     let request = v1::ListTasksRequest { array_job_id: id, outcomes, ..Default::default() };
     let call = |calls: Calls| {
         let request = request.clone();
         async move { calls.jobs().list_tasks(request).await }
     };
-    let reply = asked.calls.read(call).await?;
-    let indexes: Vec<_> = reply.ranges.iter().map(|range| (range.first, range.last)).collect();
-    Ok(answer::json(StatusCode::OK, &json!({ "indexes": indexes, "more": reply.more })))
+    calls.read(call).await
 }
 
 pub(crate) async fn show(asked: &Asked) -> Result<Response<Body>, Problem> {

@@ -202,6 +202,7 @@ pub fn has(filter: &v1::JobFilter, job: &v1::Job) -> bool {
         has_rest: !array::unstarted(job).is_empty(),
         nodes: job.parts.iter().map(|part| &part.node).chain(ran_on).map(String::as_str).collect(),
         ended_unix_ms: job.ended_unix_ms,
+        labels: job.spec.iter().flat_map(|spec| &spec.labels).map(|(key, it)| (key.as_str(), it.as_str())).collect(),
     })
 }
 

@@ -107,6 +107,7 @@ fn job() -> v1::Job {
         made_room: 1,
         array_job_id: 0,
         array_index: 0,
+        item: "[1]".into(),
         array: Some(v1::ArrayProgress {
             tasks: 10,
             left: 1,
@@ -134,7 +135,9 @@ fn job() -> v1::Job {
 fn a_job_is_printed_as_before() {
     check("job", &super::job(&job()));
     let task = v1::Job { array_job_id: 16, array_index: 5, ..job() };
-    assert_eq!(super::job(&task)["array"], json!({ "job": 16, "index": 5 }));
+    assert_eq!(super::job(&task)["array"], json!({ "job": 16, "index": 5, "item": [1] }));
+    let line = v1::Job { spec: None, ..task };
+    assert_eq!(super::job(&line)["array"]["item"], "[1]");
 }
 
 #[test]

@@ -236,10 +236,17 @@ fn parent(after: &v1::After) -> Value {
     }
 }
 
+/// What a task is about: a value of a list, or a line as text.
+fn item(job: &v1::Job) -> Value {
+    let attached = job.spec.as_ref().and_then(|spec| spec.body.as_ref()?.attached.as_ref());
+    let value = attached.filter(|attached| attached.json_items).and_then(|_| serde_json::from_str(&job.item).ok());
+    value.unwrap_or_else(|| json!(none_if_empty(&job.item)))
+}
+
 /// An array's progress, or the array of a task.
 fn array(job: &v1::Job) -> Value {
     if job.array_job_id != 0 {
-        return json!({ "job": job.array_job_id, "index": job.array_index });
+        return json!({ "job": job.array_job_id, "index": job.array_index, "item": item(job) });
     }
     let Some(progress) = &job.array else { return Value::Null };
     json!({

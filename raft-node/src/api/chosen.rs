@@ -52,6 +52,10 @@ impl List<'_> {
 
     fn fits(&self, job: &Job, view: &JobView) -> bool {
         let state = view.ended.as_ref().map_or(view.task.state, |end| ShownState::from(end.outcome));
+        // A label that is hidden from the reader can't be guessed by a search either.
+        let seen =
+            (!self.filter.labels.is_empty()).then(|| self.state.seen(self.reader.map(Person::reader), job, None, None));
+        let labels = seen.iter().flat_map(|seen| &seen.job.spec.labels);
         self.filter.has(&Facts {
             id: view.job.0,
             array: job.element().map_or(0, |element| element.array.0),
@@ -62,6 +66,7 @@ impl List<'_> {
             has_rest: job.array().is_some_and(|(array, progress)| progress.left(array) > 0),
             nodes: view.nodes.iter().map(String::as_str).collect(),
             ended_unix_ms: view.ended.as_ref().map_or(0, |end| end.wall_ms),
+            labels: labels.map(|(key, value)| (key.as_str(), value.as_str())).collect(),
         })
     }
 

@@ -136,6 +136,9 @@ fn set_aside(array: v1::Job, id: JobId, index: u32, result: Option<v1::Result>) 
     (task.cancelled_indexes, task.held_indexes, task.unstarted_indexes) = Default::default();
     if let Some(spec) = &mut task.spec {
         spec.array = None;
+        let attached = spec.body.as_ref().and_then(|body| body.attached.as_ref());
+        let item = attached.and_then(|attached| attached.items.split('\n').nth(index as usize));
+        task.item = item.unwrap_or_default().to_owned();
     }
     task.result = result;
     task.state = task.result.as_ref().map_or("PENDING", |result| &result.outcome).to_owned();
@@ -172,8 +175,10 @@ fn shown(
         let of = |(array, progress): (&Array, &Progress)| spec::ranges(&array.indexes_of(&numbers(array, progress)));
         record.array().map(of).unwrap_or_default()
     };
+    let item = record.element().and_then(|element| seen.body?.attached.as_ref()?.item(element.index));
     v1::Job {
         id: id.0,
+        item: item.unwrap_or_default().to_owned(),
         spec: Some(spec::shown(state, record, seen.body)),
         user: user_name(state, record.user),
         result: result(state, record, task),
