@@ -6,12 +6,24 @@ import itertools
 import socket
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
+from typing import Any
 
 import clusters
 import pytest
 from clusters import SOON, Site
 
-from ares import AresError, Cluster, Executor, Options, Refused, TooLarge, Unreachable, _options
+from ares import (
+    AresError,
+    CannotRunWarning,
+    Changes,
+    Cluster,
+    Executor,
+    Options,
+    Refused,
+    TooLarge,
+    Unreachable,
+    _options,
+)
 
 
 def test_a_job_is_submitted_followed_and_fetched(cluster: Cluster, tmp_path: Path) -> None:
@@ -52,7 +64,7 @@ def test_events_of_some_jobs_go_on_while_replicas_die(site: Site, cluster: Clust
 
 
 def test_a_refusal_names_field_value_and_limit(cluster: Cluster) -> None:
-    with pytest.raises(Refused, match="5000 is above the limit of 4096") as refused:
+    with pytest.raises(Refused, match="5000; at most 4096") as refused:
         cluster.submit(["true"], nodes=5000)
     assert (refused.value.status, list(refused.value.fields)) == (400, ["nodes"])
     with pytest.raises(TooLarge, match="at most 4194304"):
@@ -64,6 +76,31 @@ def test_a_refusal_names_field_value_and_limit(cluster: Cluster) -> None:
 def test_options_are_the_fields_of_a_submission(cluster: Cluster) -> None:
     fields = cluster.request("GET", "/openapi.json")["components"]["schemas"]["Submission"]["properties"]
     assert set(Options.__annotations__) - set(_options.SHORT) == set(fields) - {"command"}
+    changes = cluster.request("GET", "/openapi.json")["components"]["schemas"]["Update"]["properties"]
+    assert set(Changes.__annotations__) - set(_options.SHORT) == set(changes)
+
+
+def test_a_sweep_is_updated_found_and_run_again(cluster: Cluster) -> None:
+    command, labels = ["sh", "-c", "test $ARES_TASK_INDEX != 1"], {"run": "a, b & c"}
+    with pytest.warns(CannotRunWarning, match="can't run now") as warned:
+        job = cluster.submit(
+            command, items=[{"lr": 1.0}, {"lr": 0.01}], labels=labels, gpus=1, gpu_types=["h1000"], retries=0
+        )
+    assert warned[0].filename == __file__
+    assert (job.item(), job.task(1).item()) == (None, {"lr": 0.01})
+    job.update(gpu_types=[], time_limit="2h", mem="1GiB", array_limit=1)
+    ended = job.wait(SOON)
+    assert (ended["limit_ms"], ended["mem_mib_per_rank"], job.ended_tasks("FAILED")) == (7_200_000, 1024, [1])
+
+    def found(**chosen: Any) -> list[int]:
+        return sorted(it["id"] - job.id for it in cluster.jobs(labels=labels, **chosen))
+
+    assert found() == found(until=timedelta(hours=1)) == found(since=datetime.now() + timedelta(hours=1)) == []
+    assert found(since=timedelta(hours=1)) == found(state=["SUCCEEDED", "FAILED"]) == [0, 1, 2]
+    assert found(state="FAILED", whole=True, mine=True) == [0]
+    assert job.resubmit(cancelled=True) == job.resubmit(failed=True, indexes=[0]) == []
+    (again,) = job.resubmit(failed=True, time_limit="3h")
+    assert (again.task(1).item(), again.wait(SOON)["limit_ms"], again.ended_tasks()) == ({"lr": 0.01}, 10_800_000, [1])
 
 
 def test_options_are_read_as_people_write_them() -> None:
@@ -99,6 +136,10 @@ def test_a_secure_cluster_is_known_by_its_token(tmp_path: Path, monkeypatch: pyt
         alice = site.ares("token", "create", "--user", "alice", "--name", "alice", "--expires", "1h")
         with pytest.raises(Refused, match="NOT_OWNER"):
             Cluster(token=alice).job(future.job.id).files()
+        # A search does not tell labels that are hidden.
+        labelled = Cluster().submit(["true"], hold=True, labels={"secret": "7"})
+        assert [it["id"] for it in Cluster().jobs(labels={"secret": "7"}, mine=True)] == [labelled.id]
+        assert list(Cluster(token=alice).jobs(labels={"secret": "7"})) == []
         # The token is not shown to a cluster with another CA.
         with pytest.raises(Unreachable, match="not of the cluster with the CA 0000"):
             Cluster(token="ares-t-" + "0" * 64).revision()

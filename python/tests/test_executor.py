@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import functools
 import hashlib
 import os
 import random
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -18,7 +20,7 @@ from typing import Any
 import pytest
 from clusters import SOON, Site, until
 
-from ares import Cluster, Executor, JobFailed, JobFuture, RemoteTraceback, TaskError, TooLarge
+from ares import CannotRunWarning, Cluster, Executor, JobFailed, JobFuture, RemoteTraceback, TaskError, TooLarge, _keys
 from ares._transport import Messages
 
 # With ARES_TEST_TASKS=1000 it takes minutes on two cores.
@@ -45,6 +47,11 @@ def test_a_map_is_one_array_with_results_in_order(pool: Executor) -> None:
     shown = pool.cluster.job(int(array)).show()
     assert (shown["name"], shown["array"]["tasks"], shown["limit_ms"]) == ("add", 3, 1_800_000)
     assert list(pool.map(add, [], [])) == []
+    by_id = pool.cluster.job(int(array))
+    assert (by_id.results(SOON), by_id.task(2).result()) == (results, results[6])
+    for several in (by_id, by_id.task(0)):
+        with pytest.raises(ValueError, match=r"results\(\) has"):
+            several.result()
 
     async def awaited() -> tuple[int, str]:
         return await asyncio.wrap_future(pool.submit(add, 1, b=2))
@@ -77,6 +84,10 @@ def test_tasks_that_raise_or_die_tell_how(pool: Executor) -> None:
     assert isinstance(died, JobFailed)
     assert "SIGKILL" in str(died)
     assert "about to die" in died.output
+    assert repr(died).startswith(f"JobFailed('job {futures[1].job.id} ended as FAILED and left no result; SIGKILL")
+    assert len(repr(died)) < 200
+    with pytest.raises(Own, match="no such sample"):
+        pool.cluster.job(futures[0].job.id).result()
     assert (type(exited), str(exited)) == (TaskError, "SystemExit: 3")
     assert isinstance(odd, TaskError)
     assert "cannot pickle" in str(returned)
@@ -137,6 +148,100 @@ def test_futures_and_their_jobs_are_cancelled_together(cluster: Cluster) -> None
         raise KeyboardInterrupt
     assert held.cancelled()
     until("no job is left", lambda: not list(cluster.jobs()))
+
+
+def test_a_job_that_no_machine_can_run_is_told(cluster: Cluster) -> None:
+    with Executor(cluster, gpus=1, gpu_types=["h1000"]) as pool:
+        with pytest.warns(CannotRunWarning, match="h1000") as warned:
+            future = pool.submit(int)
+        assert future.cancel()
+    assert [it.filename for it in warned] == [__file__]
+
+
+# Task 1 fails once, and task 3 waits for a file `go`. The class and the set are pickled otherwise in each run.
+DRIVER = """
+import dataclasses, os, sys, time
+from ares import Cluster, Executor
+
+@dataclasses.dataclass
+class Trial:
+    n: int
+    tags: set
+
+def work(trial, place=os.getcwd()):
+    with open(f"{place}/ran", "a") as file:
+        print(trial.n, file=file)
+    while trial.n == 3 and not os.path.exists(f"{place}/go"):
+        time.sleep(0.05)
+    assert trial.n != 1 or open(f"{place}/ran").read().split().count("1") > 1
+    return trial.n**2
+
+with Executor(Cluster(sys.argv[2:], patience=600), key="night 7") as pool:
+    futures = pool.submit_each(work, [Trial(n, set("abcdef")) for n in range(4)])
+    futures += [pool.submit(work, Trial(9, set())) for _ in range(2)]
+    if sys.argv[1] == "die":
+        for future in futures[:3] + futures[4:]:
+            future.exception()
+        os._exit(9)
+    futures[0].result()
+    open("go", "w").close()
+    print([future.result() for future in futures])
+"""
+
+
+def test_a_program_that_died_gets_its_results_and_runs_only_the_rest(site: Site, tmp_path: Path) -> None:
+    def run(how: str) -> tuple[int, str]:
+        command = [sys.executable, "-c", DRIVER, how, *site.servers]
+        done = subprocess.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, timeout=3 * SOON)
+        return done.returncode, done.stdout
+
+    assert run("die") == (9, "")
+    assert run("live") == run("live") == (0, "[0, 1, 4, 9, 81, 81]\n")
+    assert sorted(map(int, (tmp_path / "ran").read_text().split())) == [0, 1, 1, 2, 3, 9, 9]
+
+
+def test_a_key_finds_only_the_same_calls_of_the_same_user(site: Site, pool: Executor) -> None:
+    def ids(pool: Executor, factor: int, numbers: list[int]) -> list[int]:
+        futures = pool.submit_each(lambda n: n * factor, numbers, key="k")
+        assert [future.result(SOON) for future in futures] == [n * factor for n in numbers]
+        return [future.job.id for future in futures]
+
+    first = ids(pool, 2, [1])
+    assert ids(pool, 2, [1]) == first
+    with Executor(Cluster(site.servers, user="another", patience=SOON)) as other:
+        assert first < ids(pool, 3, [1]) < ids(pool, 2, [5]) < ids(other, 2, [1])
+    drawn = [list(pool.map(os.urandom, [8, 8, 8], chunksize=2, key="k", timeout=SOON)) for _ in range(2)]
+    assert drawn[0] == drawn[1]
+    with pytest.raises(ValueError, match="1 to 128 bytes"):
+        pool.map(int, [1], key="")
+
+
+def test_calls_that_differ_have_other_digests() -> None:
+    def scaled(factor: int) -> object:
+        return functools.wraps(os.path.join)(lambda n: n * factor)
+
+    def again(n: int) -> int:
+        return n and again(n - 1)
+
+    def calls() -> list[object]:
+        plain = ["1", b"1", 1, 1.0, {1}, [1], {"1": {"a", "b"}}, functools.partial(pow, 2), functools.partial(pow, 3)]
+        return [*plain, scaled(2), scaled(3), again, lambda: 1, lambda: 2, os.path.join, os, Path("1")]
+
+    digests = [_keys.digest(it) for it in calls()]
+    assert len(set(digests)) == len(digests)
+    assert digests == [_keys.digest(it) for it in calls()]
+
+
+def test_cancelled_tasks_of_a_key_are_submitted_again(cluster: Cluster) -> None:
+    with Executor(cluster, hold=True) as pool:
+        first = pool.submit_each(abs, range(4), key="held")
+        assert first[1].cancel()
+        assert first[2].cancel()
+        second = pool.submit_each(abs, range(4), key="held")
+        assert [it in first for it in second] == [True, False, False, True]
+        for future in second[:2]:
+            cluster.job(future.job.show()["array"]["job"]).release()
+        assert [future.result(SOON) for future in second] == [0, 1, 2, 3]
 
 
 def test_ends_are_found_though_their_events_are_gone(site: Site) -> None:

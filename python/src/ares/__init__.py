@@ -13,13 +13,15 @@ The cluster is found as the command `ares` finds it. `help(ares.Options)` tells 
 """
 
 from ._cluster import Cluster, Event
-from ._errors import AresError, JobFailed, Refused, RemoteTraceback, TaskError, TooLarge, Unreachable
+from ._errors import AresError, CannotRunWarning, JobFailed, Refused, RemoteTraceback, TaskError, TooLarge, Unreachable
 from ._executor import Executor, JobFuture
 from ._job import Job
-from ._options import Options
+from ._options import Changes, Options
 
 __all__ = [
     "AresError",
+    "CannotRunWarning",
+    "Changes",
     "Cluster",
     "Event",
     "Executor",

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 from . import _options, _settings
+from ._errors import warn_if_hopeless
 from ._job import Job, once, pages
 from ._options import Options
 from ._transport import Messages, Request, Transport
@@ -50,7 +52,9 @@ class Cluster:
         self, command: Sequence[str | os.PathLike[str]], *, key: str | None = None, **options: Unpack[Options]
     ) -> Job:
         """Submits a command, which no shell reads. The same `key` again returns the same job, for a day."""
-        return self.job(self.request("POST", "/v1/jobs", _submission(command, options), key=key)["id"])
+        answer = self.request("POST", "/v1/jobs", _submission(command, options), key=key)
+        warn_if_hopeless(answer)
+        return self.job(answer["id"])
 
     def preview(self, command: Sequence[str | os.PathLike[str]], **options: Unpack[Options]) -> dict[str, Any]:
         """When and where the job would start, as `Job.why` tells it. Nothing is submitted."""
@@ -68,10 +72,24 @@ class Cluster:
         user: str | None = None,
         tenant: str | None = None,
         name: str | None = None,
-        state: str | None = None,
+        state: str | Sequence[str] | None = None,
+        labels: Mapping[str, str] | None = None,
+        since: str | datetime | timedelta | None = None,
+        until: str | datetime | timedelta | None = None,
+        mine: bool = False,
+        whole: bool = False,
     ) -> Iterator[dict[str, Any]]:
-        """Jobs that run or wait, with `ended` also the others, each as `Job.show` returns it."""
+        """Jobs that run or wait, with `ended` also the others, each as `Job.show` returns it.
+
+        state         one, or any of several: ["FAILED", "TIMED_OUT"]
+        labels        all of these. Here, as in `name`, * stands for any text
+        since, until  jobs that ended between these times; a timedelta is so long ago. Jobs that have not ended
+                      come with them only if `state` names theirs
+        mine, whole   only your own; arrays without their tasks
+        """
         query: dict[str, object] = {"ended": ended, "user": user, "tenant": tenant, "name": name, "state": state}
+        query["label"] = [f"{key}={value}" for key, value in (labels or {}).items()]
+        query |= {"since": _options.moment(since), "until": _options.moment(until), "mine": mine, "whole": whole}
         return once(pages(self._transport, "/v1/jobs", "jobs", query))
 
     def nodes(self) -> Iterator[dict[str, Any]]:

@@ -26,21 +26,21 @@ class Ends:
         self._stream: Messages | None = None
         self._is_closed = False
         # Jobs that are expected; an array with the ids of its tasks.
-        self._expected: dict[int, range] = {}
+        self._expected: dict[int, Sequence[int]] = {}
         # A job may end before its submission is answered: meanwhile all ends are kept, and gaps are counted.
         self._submitting = 0
         self._early: dict[int, str] = {}
         self._gaps = 0
 
     @contextlib.contextmanager
-    def submitting(self) -> Iterator[Callable[[int, range], None]]:
+    def submitting(self) -> Iterator[Callable[[int, Sequence[int]], None]]:
         """Stands around a submission, and gives the function that expects its job and the job's tasks."""
         with self._lock:
             self._start()
             self._submitting += 1
             gaps = self._gaps
 
-        def expect(job: int, tasks: range) -> None:
+        def expect(job: int, tasks: Sequence[int]) -> None:
             with self._lock:
                 self._expected.update(dict.fromkeys(tasks, range(0)))
                 self._expected[job] = tasks
@@ -113,14 +113,14 @@ class Ends:
             self._broken(error)
 
     def _end(self, id: int, outcome: str) -> None:
+        # Also if it is expected: a submission with a key may take it over once more.
+        if self._submitting:
+            self._early[id] = outcome
         tasks = self._expected.pop(id, None)
-        if tasks is None:
-            if self._submitting:
-                self._early[id] = outcome
-        elif tasks:
+        if tasks:
             # Tasks that never started have no end of their own.
             self._doubt([task for task in tasks if self._expected.pop(task, None) is not None])
-        else:
+        elif tasks is not None:
             self._ended(id, outcome)
 
     def _doubt(self, ids: Sequence[int]) -> None:

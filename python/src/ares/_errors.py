@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import warnings
 from typing import Any
 
 
@@ -25,6 +26,9 @@ class Refused(AresError):
     def __str__(self) -> str:
         advice = f": {self.advice}" if self.advice and not self.fields else ""
         return f"{self.detail} [{self.reason}]{advice}"
+
+    def __repr__(self) -> str:
+        return f"Refused({str(self)!r})"
 
 
 class Unreachable(AresError):
@@ -51,7 +55,13 @@ class JobFailed(AresError):
         self.job = job
         self.output = output
 
+    def __repr__(self) -> str:
+        return f"JobFailed({self._summary()!r})"
+
     def __str__(self) -> str:
+        return self._summary() + (f". Its output ends with:\n{self.output.rstrip()}" if self.output else "")
+
+    def _summary(self) -> str:
         result = self.job["result"]
         told = [f"job {self.job['id']} ended as {result['outcome']} and left no result"]
         if result["cause"]:
@@ -60,7 +70,7 @@ class JobFailed(AresError):
             number = result["exit"]["signal"]
             told.append(next((it.name for it in signal.Signals if it == number), f"signal {number}"))
         told.extend(attempt["text"] for attempt in self.job["attempts"][-1:] if attempt["text"])
-        return "; ".join(told) + (f". Its output ends with:\n{self.output.rstrip()}" if self.output else "")
+        return "; ".join(told)
 
 
 class TaskError(AresError):
@@ -69,3 +79,14 @@ class TaskError(AresError):
 
 class RemoteTraceback(AresError):
     """The `__cause__` of an exception that a task raised: its traceback there, as text."""
+
+
+class CannotRunWarning(UserWarning):
+    """A job was accepted that no machine of the cluster could run. It waits for other machines."""
+
+
+def warn_if_hopeless(answer: dict[str, Any], depth: int = 1) -> None:
+    """`depth`: so many functions of this package stand between this one and the user's line."""
+    if answer["hopeless"]:
+        told = f"job {answer['id']} can't run now: {answer['hopeless']}. It waits until that changes"
+        warnings.warn(told, CannotRunWarning, stacklevel=depth + 2)

@@ -2,26 +2,25 @@
 
 from __future__ import annotations
 
+import collections
 import concurrent.futures
 import contextlib
 import functools
 import json
 import queue
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from . import _calls, _options
+from . import _calls, _keys, _options
 from ._calls import Call
 from ._cluster import Cluster
 from ._ends import Ends
-from ._errors import AresError, JobFailed, Refused, Unreachable
+from ._errors import AresError, Refused, Unreachable, warn_if_hopeless
 from ._job import Job
 from ._options import Options
-from ._runner import RESULT
 from ._transport import AGENT_SILENT
 
 if TYPE_CHECKING:
@@ -32,9 +31,6 @@ T = TypeVar("T")
 
 # Results that are fetched at a time.
 FETCHERS = 4
-# Bytes of a result that are held in memory before they are read; and of the output that an error shows.
-IN_MEMORY = 16 << 20
-TAIL_BYTES = 2_000
 # The executor's own fields of a submission, and those that would keep rank 0 from knowing itself.
 RESERVED = ("script", "items", "array", "rank_variables")
 
@@ -81,10 +77,19 @@ class Executor(concurrent.futures.Executor):
     names its interpreter there; by default it is this one where the machine has it, or else `python3.N` of its PATH.
 
     A task that raises is not tried again, unless `retries` says so. One whose machine is lost starts anew.
+
+    With a `key`, the same program started again takes over its earlier tasks that have succeeded or still go on, and
+    submits only the others. Calls are the same if the function's name and the arguments are, and their turn among such
+    calls. The function's code and global variables don't count: after changing what it computes, take a new key.
     """
 
     def __init__(
-        self, cluster: Cluster | None = None, *, python: str | None = None, **options: Unpack[Options]
+        self,
+        cluster: Cluster | None = None,
+        *,
+        python: str | None = None,
+        key: str | None = None,
+        **options: Unpack[Options],
     ) -> None:
         if taken := [name for name in RESERVED if name in options]:
             raise ValueError(f"an Executor sets {taken[0]} by itself; Cluster.submit takes it")
@@ -93,6 +98,11 @@ class Executor(concurrent.futures.Executor):
         if python is None and "image" not in options:
             self._fields["env"] = {**_calls.environment(), **self._fields.get("env", {})}
         self._python = python or f"python{_calls.VERSION}"
+        self._key = None if key is None else _keys.checked(key)
+        # Guards the jobs that had this key before, and how often each call was made.
+        self._keyed = threading.Lock()
+        self._earlier: _keys.Earlier | None = None
+        self._made: collections.Counter[str] = collections.Counter()
         self._ends = Ends(self.cluster, self._on_end, self._on_break)
         # Futures by their jobs. The thread that takes one out settles it.
         self._pending: dict[int, JobFuture[Any]] = {}
@@ -108,24 +118,32 @@ class Executor(concurrent.futures.Executor):
         """Submits `fn(*args, **kwargs)` as one job."""
         return self._submit(fn, [[(args, kwargs)]], is_array=False, is_chunk=False)[0]
 
-    def submit_each(self, fn: Callable[..., T], /, *iterables: Iterable[Any]) -> list[JobFuture[T]]:
+    def submit_each(
+        self, fn: Callable[..., T], /, *iterables: Iterable[Any], key: str | None = None
+    ) -> list[JobFuture[T]]:
         """As `map`, but returns a future for each call: one that fails does not end the others."""
         tasks: list[list[Call]] = [[(args, {})] for args in zip(*iterables, strict=False)]
-        return self._submit(fn, tasks, is_array=True, is_chunk=False)
+        return self._submit(fn, tasks, is_array=True, is_chunk=False, key=key)
 
     def map(
-        self, fn: Callable[..., T], *iterables: Iterable[Any], timeout: float | None = None, chunksize: int = 1
+        self,
+        fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        key: str | None = None,
     ) -> Iterator[T]:
         """Submits the calls as an array, `chunksize` of them in each task, and yields their results in order.
 
-        The first exception, and the end of `timeout`, cancel the tasks that are left.
+        The first exception, and the end of `timeout`, cancel the tasks that are left. The same `key`, function and
+        arguments again, here or in another run of the program, submit only the tasks that failed or were cancelled.
         """
         if chunksize < 1:
             raise ValueError(f"chunksize={chunksize}: at least 1")
         until = None if timeout is None else time.monotonic() + timeout
         calls: list[Call] = [(args, {}) for args in zip(*iterables, strict=False)]
         tasks = [calls[at : at + chunksize] for at in range(0, len(calls), chunksize)]
-        left = self._submit(fn, tasks, is_array=True, is_chunk=True)[::-1]
+        left = self._submit(fn, tasks, is_array=True, is_chunk=True, key=key)[::-1]
 
         def results() -> Iterator[T]:
             try:
@@ -171,7 +189,13 @@ class Executor(concurrent.futures.Executor):
                 self._changed.notify_all()
 
     def _submit(
-        self, fn: Callable[..., object], tasks: Sequence[Sequence[Call]], *, is_array: bool, is_chunk: bool
+        self,
+        fn: Callable[..., object],
+        tasks: Sequence[Sequence[Call]],
+        *,
+        is_array: bool,
+        is_chunk: bool,
+        key: str | None = None,
     ) -> list[JobFuture[Any]]:
         with self._changed:
             if self._is_shut:
@@ -180,25 +204,65 @@ class Executor(concurrent.futures.Executor):
             while len(self._fetchers) < FETCHERS:
                 self._fetchers.append(threading.Thread(target=self._fetch, name="ares results", daemon=True))
                 self._fetchers[-1].start()
-        futures: list[JobFuture[Any]] = []
+        # By the places of their tasks.
+        futures: dict[int, JobFuture[Any]] = {}
         try:
             fields = {"name": _name(fn), "command": ["call.py"], **self._fields}
             room = _calls.JOB_BYTES - len(json.dumps(fields)) - 1024
-            for script, count in _calls.scripts(fn, tasks, self._python, room):
-                array = {"array": [[0, count - 1]]} if is_array else {}
-                with self._ends.submitting() as expect:
-                    whole = self.cluster.request("POST", "/v1/jobs", {**fields, **array, "script": script})["id"]
-                    ids = range(whole + 1, whole + 1 + count) if is_array else range(0)
-                    futures += [self._future(id, whole, fn, is_chunk) for id in ids or [whole]]
-                    expect(whole, ids)
+            named, calls, hopeless = self._key if key is None else _keys.checked(key), "", None
+            if named is not None:
+                earlier, calls = self._known(named, (fn, tasks, is_array, is_chunk), is_own=key is None)
+                self._take_over(earlier.kept(calls), futures, fn, is_chunk)
+            # All are packed first: if one is too large, none is submitted.
+            gaps = _keys.gaps(len(tasks), futures)
+            packed = [(gap.start, _calls.scripts(fn, tasks[gap.start : gap.stop], self._python, room)) for gap in gaps]
+            for first, scripts in packed:
+                for script, count in scripts:
+                    job = {**fields, "script": script, **({"array": [[0, count - 1]]} if is_array else {})}
+                    if named is not None:
+                        job["labels"] = {**fields.get("labels", {}), **_keys.labels(named, calls, first)}
+                    with self._ends.submitting() as expect:
+                        answer = self.cluster.request("POST", "/v1/jobs", job)
+                        whole = answer["id"]
+                        ids = range(whole + 1, whole + 1 + count) if is_array else range(0)
+                        for place, id in enumerate(ids or [whole], first):
+                            futures[place] = self._future(id, whole, fn, is_chunk)
+                        expect(whole, ids)
+                    first, hopeless = first + count, answer if answer["hopeless"] else hopeless
+            if hopeless:
+                warn_if_hopeless(hopeless, depth=2)
         except BaseException:
             # The caller gets none of the futures.
             with contextlib.suppress(AresError):
-                self._cancel(futures)
+                self._cancel(list(futures.values()))
             raise
         finally:
             self._count(-1)
-        return futures
+        return [futures[place] for place in range(len(tasks))]
+
+    def _known(self, key: str, calls: object, *, is_own: bool) -> tuple[_keys.Earlier, str]:
+        """The jobs that have the key, and the name of these calls among them. `is_own`: it is the executor's key."""
+        name = _keys.digest((key, calls))
+        if not is_own:
+            return _keys.Earlier(self.cluster, key), name
+        with self._keyed:
+            self._earlier = self._earlier or _keys.Earlier(self.cluster, key)
+            # Ten equal calls of a function that draws lots are ten jobs.
+            self._made[name] += 1
+            return self._earlier, f"{name}-{self._made[name]}"
+
+    def _take_over(
+        self, found: Iterator[_keys.Kept], futures: dict[int, JobFuture[Any]], function: object, is_chunk: bool
+    ) -> None:
+        # `found` asks the cluster within this block, so no end is missed.
+        with self._ends.submitting() as expect:
+            for kept in found:
+                for place, id in (kept.done | kept.open).items():
+                    futures[place] = self._pending.get(id) or self._future(id, kept.whole, function, is_chunk)
+                for id in kept.done.values():
+                    self._on_end(id, "SUCCEEDED")
+                if kept.open:
+                    expect(kept.whole, [id for id in kept.open.values() if id != kept.whole])
 
     def _future(self, id: int, whole: int, function: object, is_chunk: bool) -> JobFuture[Any]:
         future: JobFuture[Any] = JobFuture(self, self.cluster.job(id), self.cluster.job(whole), function, is_chunk)
@@ -245,7 +309,7 @@ class Executor(concurrent.futures.Executor):
             if outcome == "CANCELLED" and self._insist(future.job.show, since)["result"]["cause"] is None:
                 future._drop()
                 return
-            results = self._insist(functools.partial(_results, future.job, outcome, future._function), since)
+            results = self._insist(functools.partial(future.job._left, outcome, future._function), since)
         except Exception as error:
             results = error
         if isinstance(results, Exception):
@@ -266,27 +330,6 @@ class Executor(concurrent.futures.Executor):
                 if refusal.reason != AGENT_SILENT or time.monotonic() > since + self.cluster._transport.patience_s:
                     raise
                 time.sleep(0.5)
-
-
-def _results(job: Job, outcome: str, function: object) -> list[Any] | Exception:
-    if outcome in ("SUCCEEDED", "FAILED"):
-        with tempfile.SpooledTemporaryFile(IN_MEMORY) as file:
-            try:
-                job.copy(RESULT, file)
-            except Refused as refusal:
-                if refusal.status != 404:
-                    raise
-            else:
-                file.seek(0)
-                left = _calls.outcome(file, job.id, function)
-                # Another process than the first one may have failed.
-                if outcome == "SUCCEEDED" or isinstance(left, Exception):
-                    return left
-    try:
-        output = "".join(job.logs(tail=TAIL_BYTES))
-    except Refused as refusal:
-        output = "" if outcome != "SUCCEEDED" else f"({refusal.detail})"
-    return JobFailed(job.show(), output)
 
 
 def _name(function: Callable[..., object]) -> str:

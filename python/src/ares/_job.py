@@ -5,17 +5,28 @@ from __future__ import annotations
 import http.client
 import math
 import os
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import timedelta
 from pathlib import Path, PurePosixPath
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 from urllib.parse import quote
 
-from ._errors import Refused
+from . import _calls, _options
+from ._errors import JobFailed, Refused, TooLarge, warn_if_hopeless
+from ._options import Changes
+from ._runner import RESULT
 from ._transport import AGENT_ANSWERS_S, ANSWERS_S, Messages, Request, Transport
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 # How long one request waits for a job's end: a replica that hangs is noticed after it.
 WAITS_S = 20.0
+# Bytes of a result that are held in memory before they are read; and of the output that an error shows.
+IN_MEMORY = 16 << 20
+TAIL_BYTES = 2_000
 
 
 def pages(transport: Transport, path: str, name: str, query: dict[str, object]) -> Iterator[dict[str, Any]]:
@@ -73,6 +84,61 @@ class Job:
             job = self._transport.json(request, left_s)
         return job
 
+    def result(self, timeout: float | None = None) -> Any:
+        """The value of a job or task that an `Executor` submitted for one call, as its future would have it."""
+        if "tasks" in (self.show()["array"] or {}):
+            raise ValueError(f"job {self.id} is an array: results() has all its values, task(INDEX).result() one")
+        values = self.results(timeout)
+        if len(values) != 1:
+            raise ValueError(f"job {self.id} made {len(values)} calls: results() has their values")
+        return values[0]
+
+    def results(self, timeout: float | None = None) -> list[Any]:
+        """The values of all calls of an `Executor`'s job or array, in order, once it has ended.
+
+        Raises the first exception. Reading a result can run code: ask only for jobs that you trust.
+        """
+        job = self.wait(timeout)
+        if "tasks" in (job["array"] or {}):
+            tasks = (Job(self._transport, self.id + 1 + nth) for nth in range(job["array"]["tasks"]))
+            return [value for task in tasks for value in task.results()]
+        left = self._left(job["result"]["outcome"], None)
+        if isinstance(left, Exception):
+            raise left
+        return left
+
+    def _left(self, outcome: str, function: object) -> list[Any] | Exception:
+        """The values of the calls of a task that has ended so, or why there are none."""
+        if outcome in ("SUCCEEDED", "FAILED"):
+            with tempfile.SpooledTemporaryFile(IN_MEMORY) as file:
+                try:
+                    self.copy(RESULT, file)
+                except Refused as refusal:
+                    if refusal.status != 404:
+                        raise
+                else:
+                    file.seek(0)
+                    left = _calls.outcome(file, self.id, function)
+                    # Another process than the first one may have failed.
+                    if outcome == "SUCCEEDED" or isinstance(left, Exception):
+                        return left
+        try:
+            output = "".join(self.logs(tail=TAIL_BYTES))
+        except Refused as refusal:
+            output = "" if outcome != "SUCCEEDED" else f"({refusal.detail})"
+        return JobFailed(self.show(), output)
+
+    def item(self) -> Any:
+        """What this task of a sweep is about: its value of `items`, or its line. None for other jobs."""
+        return (self.show()["array"] or {}).get("item")
+
+    def ended_tasks(self, outcome: str | None = None) -> list[int]:
+        """The indexes of this array's tasks that have ended, or have ended so: "FAILED"."""
+        answer = self._transport.json(Request("GET", f"{self._path}/tasks", {"outcome": outcome}))
+        if answer["more"]:
+            raise TooLarge(f"these tasks of array {self.id} lie in more than {len(answer['indexes'])} ranges")
+        return [index for first, last in answer["indexes"] for index in range(first, last + 1)]
+
     def task(self, index: int) -> Job:
         """The task of this array that has the index."""
         return Job(self._transport, self._get(f"/tasks/{index}")["id"])
@@ -102,6 +168,36 @@ class Job:
     def requeue(self) -> None:
         """Ends its attempt, and puts it back into the queue."""
         self._steer("requeue")
+
+    def update(self, **changes: Unpack[Changes]) -> None:
+        """Changes its time limit or priority, or while it waits what it needs: `update(time_limit="4h", gpus=4)`."""
+        warn_if_hopeless(self._transport.json(Request("POST", f"{self._path}/update", body=_options.fields(changes))))
+
+    def resubmit(
+        self,
+        *,
+        failed: bool = False,
+        cancelled: bool = False,
+        indexes: Iterable[int] | None = None,
+        time_limit: str | float | timedelta | None = None,
+        mem: str | None = None,
+        after: Iterable[Mapping[str, str | int]] = (),
+        key: str | None = None,
+    ) -> list[Job]:
+        """Runs it again as a new job; of an array the tasks that have ended, or those of them in `indexes`.
+
+        `failed` and `cancelled` choose what ended so. Returns the new jobs: none if nothing is chosen, and an array
+        for each 64 ranges of indexes.
+        """
+        body = _options.fields(
+            {"failed": failed, "cancelled": cancelled, "time_limit": time_limit, "mem": mem, "after": list(after)}
+        )
+        if indexes is not None:
+            body["indexes"] = [(index, index) for index in indexes]
+            if not body["indexes"]:
+                return []
+        answer = self._transport.json(Request("POST", f"{self._path}/resubmit", body=body, key=key))
+        return [Job(self._transport, id) for id in answer["submitted"]]
 
     def _steer(self, how: str, body: object = None) -> None:
         self._transport.json(Request("POST", f"{self._path}/{how}", body=body))

@@ -6,7 +6,7 @@ import math
 import os
 import re
 from collections.abc import Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import datetime, timedelta, timezone
 from typing import Any, TypedDict
 
 DURATIONS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
@@ -82,6 +82,39 @@ class Options(TypedDict, total=False):
     gpu_ids: str
     rank_variables: bool
     warning: Mapping[str, int]
+
+
+class Changes(TypedDict, total=False):
+    """What `Job.update` can change, written as in `Options`.
+
+    A job that runs takes only the first six. `labels` are set beside the others, and an empty value removes one.
+    `after` replaces all jobs that it waits for.
+    """
+
+    time_limit: str | float | timedelta
+    limit_ms: int
+    priority: int
+    priority_class: str
+    nice: int
+    array_limit: int
+    gpus: int
+    most_gpus: int
+    gpus_per_node: int
+    ranks_per_node: int
+    gpu_types: Sequence[str]
+    cores: int
+    cores_per_rank: int
+    mem: str
+    mem_mib_per_rank: int
+    constraint: str
+    labels: Mapping[str, str]
+    after: Sequence[Mapping[str, str | int]]
+
+
+def moment(time: str | datetime | timedelta | None) -> str | None:
+    """A timedelta means so long ago."""
+    told: str | None = _plain(datetime.now(timezone.utc) - time if isinstance(time, timedelta) else time)
+    return told
 
 
 def fields(options: Mapping[str, Any]) -> dict[str, Any]:

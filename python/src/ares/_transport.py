@@ -135,7 +135,7 @@ class Transport:
         token = self._settings.token()
         proof = {"Authorization": f"Bearer {token}".encode()} if token else {}
         query = {name: json.dumps(it) if isinstance(it, bool) else it for name, it in request.query.items()}
-        asked = urlencode({name: value for name, value in query.items() if value is not None})
+        asked = urlencode({name: value for name, value in query.items() if value is not None}, doseq=True)
         connected = self._tls.connect(plain) if self._tls else plain()
         with contextlib.ExitStack() as undo:
             undo.callback(connected.close)

@@ -1,0 +1,157 @@
+"""Finds the tasks that an earlier run of a program submitted under a key.
+
+A job has two labels for it: the key, and a digest of the calls with the place of its first task among them. An
+Idempotency-Key would not do: it lasts a day, and pickles of the same function differ from run to run.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import hashlib
+import io
+import pickle
+import sys
+from collections.abc import Container, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+from ._cluster import Cluster
+from ._errors import Refused
+from ._job import Job
+from ._runner import RESULT
+from ._transport import AGENT_SILENT
+
+KEY, CALLS = "python-key", "python-calls"
+# The most that the value of a label may have.
+KEY_BYTES = 128
+# As long as machines keep results by default.
+LOOKS_BACK = timedelta(days=30)
+LIVE = ("PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST")
+ENDED = ("SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED")
+
+
+def checked(key: object) -> str:
+    if not (isinstance(key, str) and key.strip() and key.isprintable() and len(key.encode()) <= KEY_BYTES):
+        raise ValueError(f"key={key!r}: it takes a printable text of 1 to {KEY_BYTES} bytes")
+    return key
+
+
+def labels(key: str, calls: str, first: int) -> dict[str, str]:
+    return {KEY: key, CALLS: f"{calls}:{first}"}
+
+
+def digest(value: object) -> str:
+    """The same in each run of a program. A function counts by its name and the values that it encloses."""
+    functions: dict[FunctionType, int] = {}
+
+    def stand_in(it: Any) -> object:
+        if type(it) is str:
+            # Pickle would tell two equal texts from one that is used twice.
+            return it.encode(errors="surrogatepass")
+        if type(it) in (set, frozenset):
+            return sorted(map(of, it))
+        if isinstance(it, type):
+            return (it.__module__, it.__qualname__)
+        if isinstance(it, ModuleType):
+            return (it.__name__,)
+        if isinstance(it, CodeType):
+            return (it.co_code, it.co_names, it.co_consts)
+        if not isinstance(it, FunctionType):
+            return None
+        if it in functions:
+            return functions[it]
+        functions[it] = len(functions)
+        enclosed = []
+        for cell in it.__closure__ or ():
+            with contextlib.suppress(ValueError):
+                enclosed.append(cell.cell_contents)
+        code = it.__code__ if it.__name__ == "<lambda>" else None
+        # cloudpickle sends a function of a module by its name, so what that encloses need not be picklable.
+        named: object = sys.modules.get(it.__module__)
+        for name in it.__qualname__.split("."):
+            named = getattr(named, name, None)
+        is_own = it.__module__ == "__main__" or named is not it
+        return (it.__module__, it.__qualname__, code, (it.__defaults__, it.__kwdefaults__, enclosed) if is_own else ())
+
+    def of(it: object) -> str:
+        file = io.BytesIO()
+        methods = {"persistent_id": staticmethod(stand_in)}
+        type("Steady", (cloudpickle.Pickler,), methods)(file, pickle.DEFAULT_PROTOCOL).dump(it)
+        return hashlib.sha256(file.getvalue()).hexdigest()[:32]
+
+    return of(value)
+
+
+def gaps(count: int, taken: Container[int]) -> list[range]:
+    """The places below `count` that are not taken."""
+    found: list[range] = []
+    for place in range(count):
+        if place not in taken:
+            first = found.pop().start if found and found[-1].stop == place else place
+            found.append(range(first, place + 1))
+    return found
+
+
+@dataclass
+class Kept:
+    """What is of use in one job or array: the ids of tasks, by their places among all calls."""
+
+    whole: int
+    done: dict[int, int] = field(default_factory=dict)
+    open: dict[int, int] = field(default_factory=dict)
+
+
+class Earlier:
+    """The user's own jobs with one key. Those of other users never count: reading a pickle can run code."""
+
+    def __init__(self, cluster: Cluster, key: str) -> None:
+        self._cluster = cluster
+        self._is_silent = False
+        self._jobs: dict[str, list[tuple[int, int]]] = collections.defaultdict(list)
+        since = datetime.now(timezone.utc) - LOOKS_BACK
+        for job in cluster.jobs(mine=True, whole=True, labels={KEY: key}, state=LIVE + ENDED, since=since):
+            calls, _, first = job["labels"].get(CALLS, "").partition(":")
+            # A resubmitted array has the labels of the old one, and only some of its tasks.
+            if first.isdecimal() and job["again_of"] is None:
+                self._jobs[calls].append((job["id"], int(first)))
+
+    def kept(self, calls: str) -> Iterator[Kept]:
+        """For each place at most one task, the newest that has a result or may still get one."""
+        taken: set[int] = set()
+        for whole, first in sorted(self._jobs.get(calls, ()), reverse=True):
+            kept = Kept(whole)
+            for place, (id, state) in enumerate(self._tasks(self._cluster.job(whole)), first):
+                if place in taken:
+                    continue
+                if state == "open":
+                    kept.open[place] = id
+                elif state == "done" and self._has_result(id):
+                    kept.done[place] = id
+            taken.update(kept.open, kept.done)
+            yield kept
+
+    def _tasks(self, whole: Job) -> Sequence[tuple[int, str]]:
+        """The id of each task, and whether it is done, open or lost."""
+        shown = whole.show()
+        rest = "open" if shown["result"] is None and shown["ending"] != "CANCELLED" else "lost"
+        if shown["array"] is None:
+            return [(whole.id, "done" if shown["state"] == "SUCCEEDED" else rest)]
+        # In this order, so that a task that succeeds between the two is not lost.
+        states = dict.fromkeys(whole.ended_tasks(), "lost") | dict.fromkeys(whole.ended_tasks("SUCCEEDED"), "done")
+        return [(whole.id + 1 + index, states.get(index, rest)) for index in range(shown["array"]["tasks"])]
+
+    def _has_result(self, id: int) -> bool:
+        """False if its machine has removed it."""
+        try:
+            return self._is_silent or any(file["path"] == RESULT for file in self._cluster.job(id).files())
+        except Refused as refusal:
+            # Each such answer takes long, and the machine may come back: the futures wait for it.
+            self._is_silent = refusal.reason == AGENT_SILENT
+            if not self._is_silent and refusal.status not in (404, 410):
+                raise
+            return self._is_silent
