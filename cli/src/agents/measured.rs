@@ -50,7 +50,7 @@ pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<
         let gpus = part.gpu_slots.iter().copied().zip(part.gpu_uuids.iter().cloned()).collect();
         Measured { node: part.node.clone(), gpus, told: timeout_at(until, asked).await.unwrap_or(Err(SILENT)) }
     };
-    stream::iter(job.parts.iter().map(|part| of_part(part))).buffered(AT_ONCE).collect().await
+    stream::iter(job.parts.iter().map(of_part)).buffered(AT_ONCE).collect().await
 }
 
 fn why_not(code: Code) -> &'static str {

@@ -280,7 +280,7 @@ pub fn some_needs(jobs: &[JobId], job: JobId, how: u8) -> Command {
         gpus: (how % 4 < 2).then_some(gpus),
         gpu_types: (how % 16 == 5).then(|| vec!["h100".into()]),
         mem_mib_per_rank: (how % 8 == 4).then_some(512),
-        after: (how % 4 > 0).then(|| parent.into_iter().filter(|_| how % 5 > 0).collect()),
+        after: (!how.is_multiple_of(4)).then(|| parent.into_iter().filter(|_| !how.is_multiple_of(5)).collect()),
         ..NewNeeds::default()
     };
     Command::UpdateJob(UpdateJob { job, needs: Some(Box::new(needs)), ..UpdateJob::default() })
