@@ -290,9 +290,12 @@ async fn name(client: &Client, job: JobRef) -> String {
     task.map_or_else(|| job.to_string(), |task| format!("{job} ({task})"))
 }
 
+/// In the reason of a job that a restore holds.
+const RESTORED: &str = "restored from a backup";
+
 /// After a restore, an attempt that the snapshot doesn't know may still run on a machine whose agent has not come back.
 fn warn_after_restore(job: JobRef, reason: &str) {
-    if reason.contains("restored from a backup") {
+    if reason.contains(RESTORED) {
         eprintln!(
             "Job {job} may still run on a machine that has not come back since the restore: then it runs twice. By itself it starts once that is \
              ruled out."
@@ -335,6 +338,9 @@ async fn steer(client: &Client, verb: Verb, job: JobRef) -> Result<(u64, Option<
         Verb::Requeue => client.requeue_job(steer).await.map(drop),
     };
     match done {
+        Ok(()) if verb == Verb::Release && look().await.reason.contains(RESTORED) => {
+            Ok((job_id, Some("the end of its hold after the cluster's restore".to_owned())))
+        }
         Ok(()) => Ok((job_id, begin)),
         Err(error) if error.reason() == proto::reason::ALREADY_DECIDED.name => {
             Err(ends_already(job, &look().await.ending, error.into()))

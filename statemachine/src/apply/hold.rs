@@ -5,7 +5,8 @@
 //! tasks starts again. The task of an array that has not begun is held and released as by `hold_tasks`.
 //!
 //! Release ends the user's hold, the hold after too many excused attempts (their count starts anew), and the hold of a
-//! restore (the user thereby confirms that no old attempt runs). The hold for an orphan ends by itself. Of an array
+//! restore (the user thereby confirms that no old attempt runs). From level 2 on that one stays while there is another to end: the
+//! user may only repeat a release that the restore forgot. The hold for an orphan ends by itself. Of an array
 //! it also releases the tasks that were held before they began.
 //!
 //! Requeue ends a running attempt as PREEMPTED and cuts a backoff short. It refuses ALREADY_DECIDED if the attempt has
@@ -43,12 +44,14 @@ pub(super) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
     }
     let job = owned::live_job(state, ctx, id)?;
     let (holds, has_held) = (job.holds, job.array().is_some_and(|(_, progress)| !progress.held.is_empty()));
-    if holds.user || holds.launch || holds.restore || has_held {
+    let has_other = holds.user || holds.launch || has_held;
+    let restore = holds.restore && has_other && state.meta.level >= 2;
+    if has_other || holds.restore {
         state.change_job(ctx, id, |state, _| {
             state.jobs.update(&id, |job| {
                 job.value.holds.user = false;
                 job.value.holds.launch = false;
-                job.value.holds.restore = false;
+                job.value.holds.restore = restore;
                 if let Some(progress) = job.value.progress_mut() {
                     progress.release(&[(0, u32::MAX)]);
                 }

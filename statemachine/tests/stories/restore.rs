@@ -106,6 +106,21 @@ fn a_person_may_say_that_nothing_of_a_job_is_left() {
     assert!(world.place(id, &[node]).is_ok());
 }
 
+/// The old cluster may have started it after a release that the copy lacks.
+#[test]
+fn the_release_of_a_users_hold_says_nothing_of_old_attempts() {
+    let mut world = World::new();
+    world.register(machine("n1", 1, 2));
+    let id = world.submit(one_gpu());
+    world.run(Command::Hold { job: id });
+    restore(&mut world, 1);
+    let (node, _) = world.register(machine("n1", 1, 2));
+    world.run(Command::Release { job: id });
+    assert_eq!(world.state.job_view(id).unwrap().task.holds.names(), ["RESTORE"]);
+    world.run(Command::Release { job: id });
+    assert!(world.place(id, &[node]).is_ok());
+}
+
 #[test]
 fn a_machine_takes_no_work_until_its_agent_has_registered_and_a_drained_one_stays_so() {
     let mut world = World::new();
