@@ -332,7 +332,7 @@ async fn remove(client: &Client, node: String, shut_out: bool) -> Result<Done, F
     client.set_node_admin(admin).await?;
     let also = shut_out.then(|| {
         format!(
-            "Its jobs start elsewhere once their leases are over; ares node confirm-dead {node}, your word that it is off, ends \
+            "Its jobs start elsewhere once their leases are over, if its KILL is pidns; ares node confirm-dead {node}, your word that it is off, ends \
              them at once."
         )
     });

@@ -59,5 +59,5 @@ fn told(job: &v1::Job, silent: &Silent) -> Vec<String> {
             part.node
         ))
     };
-    job.parts.iter().filter_map(line).collect()
+    job.parts.iter().filter(|part| part.state != "RELEASED").filter_map(line).collect()
 }

@@ -12,7 +12,7 @@ pub fn lines(why: &v1::Why) -> Vec<String> {
     let job = if why.job_id == 0 { "It".to_owned() } else { format!("Job {}", why.job_id) };
     if why.code.is_empty() && matches!(why.state.as_str(), "LOST" | "PREEMPTED") {
         let until = "its next attempt can start once the processes of this one are known to be gone";
-        return vec![format!("{job} is {}: {until}.", why.state)];
+        return vec![format!("{job} is {}: {until}. If that takes long, ares nodes says what to do.", why.state)];
     }
     if why.code.is_empty() {
         return vec![format!("{job} does not wait: it is {}.", why.state)];

@@ -149,6 +149,13 @@ pub fn with_advice(error: &proto::Error) -> String {
                 agent with ARES_CA and ARES_JOIN_TOKEN, which stand in DIR/env of a replica"
             .to_owned();
     }
+    if text.contains("the cluster has a new CA") {
+        return format!(
+            "{text}. If the cluster was restored, give its replica the ca.key that the old ones had last, and start it again. If this \
+             machine's certificate.json is an old one, put the newest back; or, once its jobs have ended, type ares node remove with its name, \
+             and add it by the line that ares invite prints"
+        );
+    }
     if error.reason() != reason::JOIN_TOKEN_REFUSED.name {
         return text;
     }

@@ -170,6 +170,13 @@ pub async fn resolve(caution: Caution, raft: Raft, mut network: Network, home: A
             .collect();
         if silent.is_empty() && knows(&raft, &answers).await {
             caution.now(Standing::Behind(answers.newest()));
+            if others.is_empty() {
+                tracing::warn!(
+                    dir,
+                    "this directory is a copy, and no other replica can tell what it lacks: jobs that were acknowledged since it was made are \
+                     lost, and their ids are given again. If the original is newer, stop this replica and go back to that"
+                );
+            }
             if last >= answers.newest() {
                 break;
             }

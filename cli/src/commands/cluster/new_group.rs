@@ -52,6 +52,13 @@ pub fn next(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
         ),
         false => agents(&restored.peer.api_addr, restored.keeps_token),
     });
+    if !is_secure && !restored.is_opened {
+        lines.push(
+            "If the cluster became secure after this copy was made, no agent comes back before certificate.json is deleted in its directory, \
+             and it is started again with --server, --insecure and the join token from DIR/env."
+                .to_owned(),
+        );
+    }
     lines.push(format!("Other replicas join it, each with an empty directory: {}.", joins(is_secure)));
     if is_secure {
         lines.push(

@@ -43,7 +43,8 @@ pub fn secure(args: Args, finish: bool, global: &Global) -> Outcome {
     match go(&args.dir, &wanted, global)? {
         RenewProgress::Done => eprintln!(
             "The cluster is secure. Users on other machines type ares login NAME@HOST now, where HOST runs a replica; root gives roles there: \
-             ares people set NAME ROLE. New machines join by ares invite."
+             ares people set NAME ROLE. New machines join by ares invite. Save a new copy of the cluster: earlier ones are of an open \
+             cluster, which its agents don't join any more."
         ),
         _ => eprintln!(
             "All replicas and machines are ready, and nothing has changed for users yet. The last step refuses plaintext from other machines, \
