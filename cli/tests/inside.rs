@@ -208,8 +208,11 @@ fn commands_run_beside_a_job() {
     assert!(run(command).ok().out == "0123456789abcde\n".repeat(100_000));
 
     let begun = cluster.path("begun");
-    let script = format!("trap 'exit 9' INT; touch '{}'; while :; do sleep 0.05; done", begun.display());
-    let runs = Running::start(cluster.command(&["exec", &job, "--", "sh", "-c", &script]));
+    let script = format!("trap 'exit 9' INT; read line; touch '{}'; while :; do sleep 0.05; done", begun.display());
+    // Input comes once ares knows that the command runs: only then does it pass signals on.
+    let mut command = cluster.command(&["exec", &job, "--", "sh", "-c", &script]);
+    command.stdin(File::open(&input).expect("it is there"));
+    let runs = Running::start(command);
     cluster.until("it runs", |_| begun.exists());
     runs.signal(Signal::INT);
     runs.ended().code(9);
