@@ -7,6 +7,7 @@ use std::os::unix::process::CommandExt;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Ran, run};
+use crate::http::get;
 
 /// Has 150 MiB for a moment, computes, and goes on with 50 MiB that it shares with two workers.
 const WORK: &str = "python3 -c \"
@@ -54,6 +55,8 @@ fn a_job_tells_what_it_uses_and_what_it_has_used() {
     let rank = &now["ranks"][0];
     assert!(rank["peak_mem_mib"].as_u64() >= Some(150) && rank["cpu_ms"].as_u64() >= Some(250), "{now}");
     assert_eq!((&now["gpus"][1]["busy_pct"], &now["gpus"][1]["mem_mib"]), (&json!(40), &json!(0)), "{now}");
+    let by_http = &get(&cluster, &format!("/v1/jobs/{job}/usage"))["usage"][0];
+    assert_eq!((&by_http["gpus"][0]["mem_mib"], &by_http["ranks"][0]["rank"]), (&json!(3_072), &json!(0)), "{by_http}");
     let line = "busy 40 % (40 % on average), 3072 MiB of memory";
     cluster.until("the table has it", |cluster| cluster.ares(&["show", &job]).ok().out.contains(line));
     let row = slurm(&cluster, &["sstat", "-nP", "-j", &format!("{job}.batch"), "-o", "JobID,NTasks,TRESUsageInTot"]);

@@ -40,6 +40,7 @@ def test_a_job_is_submitted_followed_and_fetched(cluster: Cluster, tmp_path: Pat
     assert list(job.logs(follow=True)) == ["one\n", "grün\n", "end"]
     assert job.wait(SOON)["result"]["outcome"] == "SUCCEEDED"
     assert list(job.logs(tail=2)) == ["nd"]
+    assert job.usage() == []
     assert [(it["path"], it["size"]) for it in job.files()] == [("d/a b", 2)]
     assert job.fetch("d/a b", tmp_path).read_text() == "7\n"
     with pytest.raises(Refused, match="there is no other"):

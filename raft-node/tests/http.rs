@@ -403,8 +403,8 @@ async fn answers_have_the_form_that_the_document_tells() {
     let mut wrong = Vec::new();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         let schema = &methods["get"]["responses"]["200"]["content"]["application/json"]["schema"];
-        // Files take a real agent.
-        if !schema.is_null() && !path.ends_with("/files") {
+        // These take a real agent.
+        if !schema.is_null() && !path.ends_with("/files") && !path.ends_with("{id}/usage") {
             let answer = get(at, &path.replace("{id}", &id).replace("{name}", "n1").replace("{index}", "1")).await;
             assert_eq!(answer.status, 200, "{path}: {answer:?}");
             compare(&document, schema, &answer.json(), path, &mut wrong);

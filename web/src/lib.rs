@@ -30,5 +30,6 @@ mod source;
 mod submission;
 mod tasks;
 mod update;
+mod usage;
 
 pub use layer::{Host, Http};

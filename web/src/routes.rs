@@ -11,7 +11,9 @@ use crate::document::{DOCUMENT, operation};
 use crate::layer::Common;
 use crate::operators::{self, Kind};
 use crate::problem::Problem;
-use crate::{answer, dashboard, events, files, guard, jobs, lists, logs, manual, reports, resubmit, tasks, update};
+use crate::{
+    answer, dashboard, events, files, guard, jobs, lists, logs, manual, reports, resubmit, tasks, update, usage,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Route {
@@ -24,6 +26,7 @@ enum Route {
     UpdateJob,
     ResubmitJob,
     ReadLogs,
+    JobUsage,
     ListFiles,
     FetchFile,
     EndedTasks,
@@ -68,6 +71,7 @@ const ROUTES: &[(Route, &str, &str)] = &[
     (Route::UpdateJob, "post", "/v1/jobs/{id}/update"),
     (Route::ResubmitJob, "post", "/v1/jobs/{id}/resubmit"),
     (Route::ReadLogs, "get", "/v1/jobs/{id}/logs"),
+    (Route::JobUsage, "get", "/v1/jobs/{id}/usage"),
     (Route::ListFiles, "get", "/v1/jobs/{id}/files"),
     (Route::FetchFile, "get", "/v1/jobs/{id}/files/{path}"),
     (Route::EndedTasks, "get", "/v1/jobs/{id}/tasks"),
@@ -149,6 +153,7 @@ async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Res
         Route::UpdateJob => update::update(&asked).await,
         Route::ResubmitJob => resubmit::resubmit(&asked).await,
         Route::ReadLogs => logs::read(&asked, &common).await,
+        Route::JobUsage => usage::of_job(&asked, &common).await,
         Route::ListFiles => files::list(&asked, &common).await,
         Route::FetchFile => files::fetch(&asked, &common).await,
         Route::EndedTasks => tasks::ended(&asked).await,

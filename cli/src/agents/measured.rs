@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
@@ -71,24 +71,8 @@ impl Measured {
 
     /// A stable format, as that of the job.
     pub fn json(&self) -> Value {
-        let rank = |rank: &v1::MeasuredRank| json!({ "rank": rank.rank, "mem_mib": rank.mem_mib, "peak_mem_mib": rank.peak_mem_mib, "cpu_ms": rank.cpu_ms });
-        let gpu = |(slot, uuid, seen): (u32, &str, Option<&v1::MeasuredGpu>)| {
-            json!({
-                "slot": slot,
-                "uuid": uuid,
-                "busy_pct": seen.and_then(|seen| seen.busy_pct),
-                "mean_busy_pct": seen.and_then(|seen| seen.mean_busy_pct),
-                "mem_mib": seen.map(|seen| seen.mem_mib),
-                "peak_mem_mib": seen.map(|seen| seen.peak_mem_mib),
-                "seen_ms_ago": seen.map(|seen| seen.seen_ms_ago),
-            })
-        };
-        json!({
-            "node": self.node,
-            "error": self.told.as_ref().err(),
-            "ranks": self.told.iter().flat_map(|told| &told.ranks).map(rank).collect::<Vec<_>>(),
-            "gpus": self.each_gpu().map(gpu).collect::<Vec<_>>(),
-        })
+        let gpus = self.gpus.iter().map(|(slot, uuid)| (*slot, uuid.as_str()));
+        proto::json::job_usage(&self.node, gpus, self.told.as_ref().map_err(|why| *why))
     }
 }
 
@@ -144,6 +128,8 @@ fn of_gpus(gpus: &[v1::MeasuredGpu]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn machine(gpus: u32, seen: u32) -> Measured {

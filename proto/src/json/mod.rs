@@ -12,6 +12,7 @@ mod keys;
 mod machine;
 mod report;
 mod tenant;
+mod usage;
 mod why;
 
 pub use clock::Clock;
@@ -24,6 +25,7 @@ pub use report::{
     usage_row,
 };
 pub use tenant::{license, partition, policy, priority, reservation, reservation_state, tenant};
+pub use usage::job_usage;
 pub use why::{submitted, why};
 
 /// RFC 3339 in UTC; empty for zero.

@@ -64,8 +64,12 @@ class Job:
         return answer
 
     def show(self) -> dict[str, Any]:
-        """The job as it is now, as `ares show -o json` prints it: `state`, `result`, `attempts` and more."""
+        """The job as it is now, as the replicas know it: `state`, `result`, `attempts` and more."""
         return self._get()
+
+    def usage(self) -> list[dict[str, Any]]:
+        """What it uses now on each of its machines, with `ranks` and `gpus`. Empty unless it runs."""
+        return list(self._get("/usage")["usage"])
 
     def why(self) -> dict[str, Any]:
         """Why it waits (`reason`), when it starts (`latest`), and what would start it sooner (`changes`)."""
