@@ -1,4 +1,4 @@
-//! What a machine takes along to another name, from feature level 2 on: a drain, the GPUs that an operator took out, and, until it boots,
+//! What a machine takes along to another name, from feature level 2 on: a drain, its reservations, the GPUs that an operator took out, and, until it boots,
 //! the faults of its GPUs. It is a part of the registration, so that no job is placed in between.
 
 use super::restore;
@@ -25,6 +25,9 @@ pub(super) fn take_along(state: &mut State, id: NodeId, former: &Node) {
     if matches!(&admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason)) && !admin.is_shut_out() {
         state.set_admin(id, admin);
     }
+    if let Some(old) = state.index.node_by_name.get(&former.name).copied() {
+        take_reservations(state, old, id);
+    }
     state.nodes.update(&id, |node| {
         let node = &mut node.value;
         node.withheld.clear();
@@ -41,4 +44,23 @@ pub(super) fn take_along(state: &mut State, id: NodeId, former: &Node) {
         }
         node.withhold();
     });
+}
+
+/// A name that another machine had may have jobs or reservations of its own: they stand.
+fn take_reservations(state: &mut State, old: NodeId, new: NodeId) {
+    if state.allocs.get(&new).is_some_and(|alloc| !alloc.leases.is_empty()) {
+        return;
+    }
+    let windows: Vec<_> = state.reserved_on(old).map(|(id, window)| (id, window.clone())).collect();
+    for (id, window) in windows {
+        let mut moved = window.clone();
+        moved.nodes.remove(&old);
+        moved.nodes.insert(new);
+        if state.reserved_on(new).all(|(_, other)| !other.overlaps(&moved)) {
+            state.index.leave_reservation(id, &window);
+            state.index.enter_reservation(id, &moved);
+            state.reservations.insert(id, moved);
+            state.meta.policy = state.meta.policy.saturating_add(1);
+        }
+    }
 }

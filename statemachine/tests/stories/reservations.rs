@@ -260,3 +260,14 @@ fn no_job_is_ended_for_room_that_is_set_aside_and_what_is_kept_there_is_given_up
     create(&mut world, maintenance("near", &["n1"], 1)).unwrap();
     assert!(world.state.claims.is_empty(), "it could not start there any more");
 }
+
+#[test]
+fn a_machine_takes_its_reservations_along_to_another_name() {
+    let mut world = World::new();
+    world.register(machine("n1", 1, 2));
+    create(&mut world, maintenance("fans", &["n1"], 0)).unwrap();
+    let (renamed, _) = world.register(machine("gpu01", 1, 2));
+    let job = world.submit(one_gpu());
+    assert_eq!(world.place(job, &[renamed]).map_err(|no| no.code), Err(Code::Reserved));
+    assert_eq!(world.state.reservation("fans").unwrap().1.nodes, [renamed].into());
+}

@@ -122,6 +122,16 @@ fn the_release_of_a_users_hold_says_nothing_of_old_attempts() {
 }
 
 #[test]
+fn a_hold_and_its_release_leave_the_hold_of_a_restore() {
+    let mut world = World::new();
+    let id = world.submit(one_gpu());
+    restore(&mut world, 1);
+    world.run(Command::Hold { job: id });
+    world.run(Command::Release { job: id });
+    assert_eq!(world.state.job_view(id).unwrap().task.holds.names(), ["RESTORE"]);
+}
+
+#[test]
 fn a_machine_takes_no_work_until_its_agent_has_registered_and_a_drained_one_stays_so() {
     let mut world = World::new();
     world.register(machine("n1", 1, 2));
