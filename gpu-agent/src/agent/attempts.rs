@@ -99,6 +99,9 @@ impl Attempts {
         if let Some(user) = user {
             chown(&work, Some(user.uid), Some(user.gid))?;
         }
+        if !matches!(kept.containment, Containment::PidNamespace { .. }) {
+            replace(&dir.join(record::PLACE), dir.display().to_string().as_bytes(), false)?;
+        }
         replace(&dir.join(PART), &serde_json::to_vec(kept)?, false)
     }
 

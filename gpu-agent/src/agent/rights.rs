@@ -180,6 +180,9 @@ pub fn kind_of(user_namespace: bool) -> &'static str {
 /// Whether a shim can make a PID namespace, and enter the container that the process `holder` holds; the error says why not.
 pub fn probe(shim: &[OsString], kind: &str, holder: Option<Pid>) -> Result<(), String> {
     null_device(Path::new(NULL))?;
+    if !Path::new("/proc/self").exists() {
+        return Err("/proc is not mounted: as root, mount -t proc proc /proc".to_owned());
+    }
     let mut command = Command::new(&shim[0]);
     command.args(&shim[1..]).args([PROBE, kind]).stdin(Stdio::null()).stdout(Stdio::null());
     command.args(holder.map(|holder| holder.number.to_string()));

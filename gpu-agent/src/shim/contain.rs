@@ -149,7 +149,7 @@ fn is_empty_group(path: &Path) -> io::Result<bool> {
 /// All descendants of a process.
 pub fn descendants(of: i32) -> Vec<i32> {
     let parents: Vec<(i32, i32)> =
-        processes().unwrap_or_default().into_iter().filter_map(|pid| Some((pid, parent(pid)?))).collect();
+        processes(record::PROC).unwrap_or_default().into_iter().filter_map(|pid| Some((pid, parent(pid)?))).collect();
     let mut found = vec![of];
     let mut at = 0;
     while at < found.len() {
@@ -186,10 +186,13 @@ pub fn left() -> Vec<Left> {
     descendants(Pid::this().as_raw()).into_iter().filter_map(look).collect()
 }
 
-fn processes() -> io::Result<Vec<i32>> {
+fn processes(proc: &str) -> io::Result<Vec<i32>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir("/proc")? {
+    for entry in fs::read_dir(proc)? {
         found.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
+    }
+    if found.is_empty() {
+        return Err(io::Error::other(format!("{proc} shows not even this process: it is not mounted")));
     }
     Ok(found)
 }
@@ -267,10 +270,11 @@ fn is_marked(limits: &str, mark: u64) -> bool {
 
 /// Processes whose environment or limits name the attempt: what a killed shim without a namespace left behind.
 fn processes_of(attempt: &Path) -> io::Result<Vec<i32>> {
-    let wanted = format!("{ATTEMPT_DIR}={}", attempt.display());
+    let attempt = fs::read_to_string(attempt.join(record::PLACE)).unwrap_or_else(|_| attempt.display().to_string());
+    let wanted = format!("{ATTEMPT_DIR}={attempt}");
     let mut found = Vec::new();
-    let mark = mark_of(&attempt.display().to_string());
-    for pid in processes()? {
+    let mark = mark_of(&attempt);
+    for pid in processes(record::PROC)? {
         match fs::read_to_string(format!("/proc/{pid}/limits")) {
             Ok(limits) if is_marked(&limits, mark) => {
                 found.push(pid);
@@ -302,6 +306,27 @@ pub fn may_kill_in(base: &Path) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn without_proc_no_process_is_taken_for_gone() {
+        let empty = tempfile::tempdir().unwrap();
+        assert!(processes(empty.path().to_str().unwrap()).is_err());
+    }
+
+    #[test]
+    fn processes_are_found_after_their_directory_was_renamed() {
+        let (dir, former) = (tempfile::tempdir().unwrap(), format!("/former/{}", std::process::id()));
+        let mut left = std::process::Command::new("sleep").arg("60").env(ATTEMPT_DIR, &former).spawn().unwrap();
+        fs::write(dir.path().join(record::PLACE), former).unwrap();
+        // Its environment is shown once it has become its program.
+        let is_found = (0..1_000).any(|_| {
+            std::thread::sleep(std::time::Duration::from_millis(10));
+            processes_of(dir.path()).unwrap() == [left.id() as i32]
+        });
+        left.kill().unwrap();
+        left.wait().unwrap();
+        assert!(is_found);
+    }
 
     #[test]
     fn a_machine_that_makes_no_namespaces_names_the_setting() {

@@ -21,6 +21,8 @@ pub const CONTROL: &str = "control";
 pub const PID: &str = "pid";
 /// In the attempt's directory: init of the PID namespace that its ranks on this machine share.
 pub const INIT: &str = "init";
+/// In an attempt's directory where no PID namespace holds its processes: its path at the start, by which they are marked.
+pub const PLACE: &str = "place";
 pub const GO: &str = "go";
 pub const EXIT: &str = "exit";
 pub const LOG: &str = "log";
