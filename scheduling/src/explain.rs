@@ -61,6 +61,10 @@ pub fn facts_of(state: &State) -> State {
 /// Why the job can't run on the machines that there are, were all of them idle and in service; `None` if it can, and
 /// while there is no machine at all.
 pub fn hopeless(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
+    if job.spec.reservation().is_empty() && !state.reservations.is_empty() {
+        // Reservations end.
+        return hopeless(&State { reservations: Default::default(), ..facts_of(state) }, cache, job);
+    }
     let (unheard, shape) = (BTreeSet::new(), state.cut_of(&job.spec));
     cache.begin(state, &unheard);
     let of_tenant = Planned::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_hopeless);

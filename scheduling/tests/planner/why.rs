@@ -198,6 +198,15 @@ fn a_job_that_the_machines_could_never_run_is_told_as_such_whatever_else_it_wait
     assert_eq!(hopeless(&site, other), Some("NO_SUCH_GPU_TYPE"));
     let large = submit(&mut site, Shape { mem_mib_per_rank: 1 << 30, ..gpus(0) }, 0);
     assert_eq!(hopeless(&site, large), Some("NEVER"));
+    let fans = statemachine::command::CreateReservation {
+        name: "fans".into(),
+        maintenance: true,
+        machines: statemachine::command::Machines { names: vec!["n01".into()], ..Default::default() },
+        duration_ms: 600_000,
+        ..Default::default()
+    };
+    site.command(Command::CreateReservation(Box::new(fans)));
+    assert_eq!(hopeless(&site, fits), None, "a maintenance ends");
     let limit_gpus = Some(Some(2));
     site.tenant(SetTenant { name: "lab".into(), parent: Some(String::new()), limit_gpus, ..SetTenant::default() });
     let (over, within) = (site.submit_for("lab", gpus(3), 0, &[]), site.submit_for("lab", gpus(2), 0, &[]));
