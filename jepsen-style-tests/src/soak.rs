@@ -228,7 +228,7 @@ mod tests {
         })
         .expect("it runs");
         assert!(valid);
-        let (page, valid) = run(&plan(30), |kind, number, _| {
+        let (page, valid) = run(&plan(60_000), |kind, number, _| {
             seen.push((number, kind));
             // One that gave up is no better than one with a violation.
             Verdict { empty: (number == 6).then(|| "lost".to_owned()).into_iter().collect(), ..verdict(7) }
@@ -239,6 +239,6 @@ mod tests {
             "{page}"
         );
         assert_eq!(seen, [(4, Kind::Pairs), (5, Kind::PowerCuts), (6, Kind::Nemesis)]);
-        assert!(run(&plan(90), |_, _, _| verdict(7)).expect_err("a bad round stays").contains("round 6"));
+        assert!(run(&plan(90_000), |_, _, _| verdict(7)).expect_err("a bad round stays").contains("round 6"));
     }
 }
