@@ -27,7 +27,9 @@ pub fn connect_lazy(endpoint: &Endpoint, patience: Duration, tls: Option<(Tls, R
     tcp.set_connect_timeout(Some(patience));
     tcp.set_happy_eyeballs_timeout(Some(names::NEXT));
     if let Some((tls, role)) = tls {
-        return endpoint.connect_with_connector_lazy(tcp.and_then(move |io| encrypt(io, tls, role, patience)));
+        let encrypted = tcp.and_then(move |io| encrypt(io, tls, role, patience));
+        let connector = encrypted.map_response(|io: TokioIo<Connection>| TokioIo::new(OneBuffer(io.into_inner())));
+        return endpoint.connect_with_connector_lazy(connector);
     }
     let connector: MapResponse<_, _> = tcp.map_response(|io: TokioIo<TcpStream>| {
         names::worked(io.inner());
@@ -49,9 +51,9 @@ pub async fn encrypt(
 }
 
 /// A stream that takes one buffer at a time; see the top of this file.
-struct OneBuffer(TcpStream);
+struct OneBuffer<S>(S);
 
-impl AsyncRead for OneBuffer {
+impl<S: AsyncRead + Unpin> AsyncRead for OneBuffer<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.0).poll_read(cx, into)
     }
@@ -59,7 +61,7 @@ impl AsyncRead for OneBuffer {
 
 /// `poll_write_vectored` and `is_write_vectored` keep their defaults, which take one buffer: overriding them would undo
 /// this type.
-impl AsyncWrite for OneBuffer {
+impl<S: AsyncWrite + Unpin> AsyncWrite for OneBuffer<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.0).poll_write(cx, bytes)
     }
