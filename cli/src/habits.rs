@@ -18,6 +18,9 @@ const JOB: [&str; 4] = ["-j", "--job", "--jobs", "--jobid"];
 const STREAMS: [&str; 6] = ["--stderr", "--err", "--error", "-e", "--stdout", "--out"];
 const TIMES: [&str; 4] = ["--since", "--since-time", "--timestamps", "-t"];
 const NO_TIMES: &str = "the output has the job's own lines alone, without times: -n LINES prints the last ones";
+const CHOOSING: [&str; 6] = ["--failed", "--state", "--name", "--me", "--user", "--label"];
+const ONE_JOB: &str =
+    "ares logs takes an id: ares history --name NAME lists jobs, and ares wait ARRAY names the tasks that failed";
 const APART: &str = "stdout and stderr are one output; submit --stderr FILE gives stderr a file of its own";
 const NO_PARTITIONS: &str = "Ares has no partitions outside sbatch: --constraint or --gpu-type chooses machines";
 const MEMORY: &str = "--mem is for each process; without it a job gets its GPUs' share of the machine's memory";
@@ -92,6 +95,7 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
         .or_else(|| listing(theirs).filter(|_| queues(args)))
         .or_else(|| (is_verb(args, "logs") && STREAMS.contains(&theirs)).then_some(APART))
         .or_else(|| (is_verb(args, "logs") && TIMES.contains(&theirs)).then_some(NO_TIMES))
+        .or_else(|| (is_verb(args, "logs") && CHOOSING.contains(&theirs)).then_some(ONE_JOB))
         .or_else(|| (is_verb(args, "exec") && sentence(theirs) == Some(TERMINAL)).then_some("did you mean --pty?"))
         .or_else(|| (theirs == "--json").then_some("did you mean -o json?"))
         .map(str::to_owned)

@@ -16,7 +16,7 @@ use rustix::termios::{LocalModes, Termios, Winsize, tcgetattr, tcsetwinsize};
 use crate::cluster::{Cluster, Running, SOON, run};
 
 /// The binary at a terminal of its own.
-struct Terminal {
+pub struct Terminal {
     ares: Child,
     /// This end of the terminal, which closes with it.
     keys: Arc<File>,
@@ -31,7 +31,7 @@ fn size(rows: u16, columns: u16) -> Winsize {
 }
 
 impl Terminal {
-    fn start(mut command: Command) -> Self {
+    pub fn start(mut command: Command) -> Self {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let ours = openpt(flags).expect("a terminal");
         unlockpt(&ours).expect("it opens");
@@ -73,7 +73,7 @@ impl Terminal {
         }
     }
 
-    fn shows(&self, text: &str) {
+    pub fn shows(&self, text: &str) {
         self.until(text, |terminal| terminal.text().contains(text));
     }
 
@@ -95,7 +95,7 @@ impl Terminal {
     }
 
     /// The exit code; the terminal is as it was.
-    fn code(&mut self) -> Option<i32> {
+    pub fn code(&mut self) -> Option<i32> {
         let deadline = Instant::now() + SOON;
         let status = loop {
             if let Some(status) = self.ares.try_wait().expect("its status") {

@@ -108,6 +108,10 @@ fn a_failure_leads_to_its_output(cluster: &Cluster) {
     cluster.ares(&["wait", &gang]).code(3);
     cluster.ares(&["logs", &gang]).ok().says(&[&format!("rank 1 failed: ares logs {gang} -r 1")]);
     assert_eq!(cluster.ares(&["logs", &gang, "-r", "1"]).ok().err, "");
+    cluster.ares(&["why", &gang]).ok().shows(&[&format!("ares logs {gang} -r 1 --lines 20")]);
+    for option in ["--failed", "--name"] {
+        cluster.ares(&["logs", option, &gang]).code(2).says(&["ares history --name", "ares wait ARRAY"]);
+    }
     let with = |file: &str| cluster.ares(&["run", "--stderr", file, "--", "sh", "-c", "echo out; echo err >&2"]).ok();
     assert_eq!(with("/dev/stderr").says(&["changes nothing"]).out, "out\nerr\n");
     assert_eq!(with("errors").says(&["its stderr is in "]).out, "out\n");

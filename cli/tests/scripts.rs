@@ -127,12 +127,20 @@ fn outputs(cluster: &Cluster, here: &Path) {
     cluster.ares(&["wait", &job]).ok();
     let path = here.join(format!("out/n-{job}.txt"));
     assert_eq!(fs::read_to_string(&path).expect("it was made"), "out\nerr\n");
-    assert_eq!(cluster.ares(&["logs", &job]).ok().out, format!("ares: its output is in {}\n", path.display()));
+    let logs = |words: &[&str]| cluster.ares(&[&["logs"], words].concat()).ok();
+    assert_eq!(logs(&[&job]).out, "out\nerr\n");
+    assert_eq!([logs(&["-n1", &job]).out, logs(&["--tail=3", &job]).out], ["err\n", "rr\n"]);
+    let named = format!("ares: its output is in {} on ", path.display());
+    fs::File::open(&path).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("its time");
+    assert_eq!(logs(&[&job]).shows(&[&named, "older than the job's start"]).out.lines().count(), 1);
+    fs::remove_file(&path).expect("it is there");
+    logs(&["-f", &job]).shows(&[&named, "can't be read here: No such file"]);
     write(here, "slurm.sh", "#!/bin/sh\n#SBATCH -o %j.out -e %j.err\necho out; echo err >&2\n");
     let job = submitted(cluster, here, &["slurm.sh"]);
     cluster.ares(&["wait", &job]).ok();
     let read = |end: &str| fs::read_to_string(here.join(format!("{job}.{end}"))).expect("it was made");
     assert_eq!((read("out"), read("err")), ("out\n".to_owned(), "err\n".to_owned()));
+    assert_eq!(logs(&[&job]).says(&["Its stderr is in ", &format!("/{job}.err on ")]).out, "out\n");
     let unknown = in_dir(cluster, here, &["submit", "--stdout", "%q", "--", "true"], &[]);
     unknown.refused(2, &["--stdout \"%q\": %q stands for nothing", "%j"]);
 }

@@ -3,6 +3,7 @@
 use rustix::process::Signal;
 
 use crate::cluster::{Running, run};
+use crate::inside::Terminal;
 use crate::slurm::{Site, read};
 use crate::start::in_dir;
 
@@ -17,6 +18,7 @@ fn tasks_on_other_machines_get_signals_as_those_here_do() {
     signals(&site);
     a_step_ends_alone(&site);
     requeued_from_within(&site);
+    logs_of_batch_jobs(&site);
 }
 
 #[test]
@@ -26,6 +28,7 @@ fn srun_and_salloc_make_jobs_of_their_own() {
     streams_stay_apart(&site);
     the_job_ends_with_srun(&site);
     allocation(&site);
+    steps_of_an_allocation(&site);
     within_other_jobs(&site);
 }
 
@@ -84,15 +87,56 @@ fn streams_stay_apart(site: &Site) {
     ran.says(&["task 1: Exited with exit code 3"]);
     assert_eq!(site.recorded(&job, "State,ExitCode,NNodes"), "FAILED|3:0|2");
 
-    // A task that has ended gives its GPU back, so each waits for the other.
-    let both =
-        "cat; echo $CUDA_VISIBLE_DEVICES; touch has$SLURM_PROCID; until [ -e has0 -a -e has1 ]; do sleep 0.1; done";
-    let mut command = site.command(&["srun", "-n2", "--gpus-per-task=1", "sh", "-c", both]);
     site.script("input", "");
-    command.stdin(std::fs::File::open(site.here.join("input")).expect("it is there"));
-    let ran = run(command).ok().shows(&["#!/bin/sh\n"]);
-    let gpus: Vec<u32> = ran.out.lines().filter_map(|line| line.parse().ok()).collect();
-    assert!(gpus.len() == 2 && gpus[0] != gpus[1], "{ran:?}");
+    for (options, wanted) in [("-l", &["0: #!/bin/sh"][..]), ("-liall", &["0: #!/bin/sh", "1: #!/bin/sh"])] {
+        let mut command = site.command(&["srun", "-n2", options, "sh", "-c", "grep bin; true"]);
+        command.stdin(std::fs::File::open(site.here.join("input")).expect("it is there"));
+        assert_eq!(sorted(&run(command).ok().out), wanted);
+    }
+}
+
+fn sorted(text: &str) -> Vec<&str> {
+    let mut lines: Vec<&str> = text.lines().collect();
+    lines.sort_unstable();
+    lines
+}
+
+fn steps_of_an_allocation(site: &Site) {
+    let script = "srun -n1 --gpus 4 printenv CUDA_VISIBLE_DEVICES >all\n\
+                  for run in 1 2; do srun -l printenv CUDA_VISIBLE_DEVICES >run$run; done\n\
+                  srun --pty sh -c 'echo step $SLURM_STEP_ID:$SLURM_STEP_NODELIST:$SLURM_GTIDS:$SLURM_STEP_NUM_TASKS'";
+    let mut terminal =
+        Terminal::start(site.command(&["salloc", "-N1", "-n4", "--gpus-per-task=1", "sh", "-c", script]));
+    terminal.shows("step 3:gpus:0:1");
+    assert_eq!(terminal.code(), Some(0));
+    let all = read(&site.here, "all");
+    let wanted: Vec<String> = all.trim().split(',').enumerate().map(|(task, gpu)| format!("{task}: {gpu}")).collect();
+    assert_eq!(wanted.len(), 4, "{all}");
+    for name in ["run1", "run2"] {
+        assert_eq!(sorted(&read(&site.here, name)), wanted);
+    }
+    site.batch(&["--wait", "-w", "cores", "-o", "pty", "--wrap=srun --pty printenv SLURM_STEP_NODELIST"]);
+    assert_eq!(read(&site.here, "pty"), "cores\n");
+}
+
+fn logs_of_batch_jobs(site: &Site) {
+    let ares = |words: &[&str]| site.cluster.ares(words);
+    let job = site.batch(&["--wrap=echo one; until [ -e go ]; do sleep 0.1; done; echo two; exit 1"]);
+    let mut terminal = Terminal::start(site.cluster.command(&["logs", "-f", &job]));
+    terminal.shows("one\r\n");
+    site.script("go", "");
+    terminal.shows("one\r\ntwo\r\n");
+    assert_eq!(terminal.code(), Some(0));
+    let told = ["its script exited with 1", "or names its file if that can't be read here"];
+    ares(&["wait", &job]).code(1).says(&told);
+    ares(&["why", &job]).ok().shows(&told);
+
+    let array = site.batch(&["-a", "0-1", "--wrap=echo first; echo $SLURM_ARRAY_TASK_ID"]);
+    let shared = site.batch(&["-a", "0-1", "-o", "shared", "--wrap=echo $SLURM_ARRAY_TASK_ID"]);
+    assert_eq!(sorted(&ares(&["logs", "-f", &shared]).ok().out), ["0", "1"]);
+    ares(&["wait", &array]).ok();
+    assert_eq!(ares(&["logs", "-n1", &array]).ok().out, format!("{array}_0: 0\n{array}_1: 1\n"));
+    site.run(&["sbatch", "-A", "mylab", "--wrap=true"]).code(1).says(&["; name one of "]);
 }
 
 /// Also if its terminal is closed, or it is killed.

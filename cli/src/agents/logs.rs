@@ -11,6 +11,7 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::Code;
 
 use super::lines::Printer;
+use super::sinks::{Printed, copy_with_file};
 use super::source::{
     Source, Which, check_rank, gone, has_writers, in_time, is_refusal, patience, ranks, readable, source,
 };
@@ -33,16 +34,20 @@ pub fn has_not_started(failure: &Failure) -> bool {
     failure.code == NOT_FOUND && NOT_STARTED.iter().any(|what| failure.message.contains(what))
 }
 
-/// Writes the output to stdout; with `follow` that of the current and all later attempts, until the job has ended.
-pub async fn stream_job(follower: &Follower, job_id: u64, which: Which) -> Result<(), Failure> {
+/// Writes the output to stdout; with `follow` that of the current and all later attempts, until the job has ended. With
+/// `files` also what went to a file, else its name.
+pub async fn stream_job(
+    follower: &Follower,
+    job_id: u64,
+    which: Which,
+    files: Option<&Printed>,
+) -> Result<(), Failure> {
     let mut is_read = true;
     each_attempt(follower, job_id, which, async |job: &v1::Job, source: Source| {
         if is_read {
             is_read = match which.all_ranks && has_writers(job) {
-                true => copy_all(follower, job, which).await?,
-                false => {
-                    copy(follower, job_id, source, Which { all_ranks: false, ..which }, job.result.is_some()).await?
-                }
+                true => copy_all(follower, job, which, files).await?,
+                false => copy_rank(follower, job, source, Which { all_ranks: false, ..which }, files).await?,
             };
         }
         Ok(true)
@@ -154,13 +159,26 @@ fn which_attempt(job: &v1::Job) -> Option<String> {
     (newest > 1).then(|| format!("This is attempt {newest} of {newest}.{earlier}"))
 }
 
+async fn copy_rank(
+    follower: &Follower,
+    job: &v1::Job,
+    source: Source,
+    which: Which,
+    files: Option<&Printed>,
+) -> Result<bool, Failure> {
+    match files {
+        Some(printed) => copy_with_file(follower, job, source, which, printed).await,
+        None => copy(follower, job.id, source, which, job.result.is_some()).await,
+    }
+}
+
 /// Copies the output of all ranks of an attempt side by side, as [`copy`] does with that of one.
-async fn copy_all(follower: &Follower, job: &v1::Job, which: Which) -> Result<bool, Failure> {
+async fn copy_all(follower: &Follower, job: &v1::Job, which: Which, files: Option<&Printed>) -> Result<bool, Failure> {
     let copies = (0..ranks(job)).map(|rank| async move {
         let which = Which { rank, ..which };
         let Some(source) = source(follower, job, which).await? else { return Ok(()) };
         // One that can't print ends them all.
-        copy(follower, job.id, source, which, job.result.is_some()).await?.then_some(()).ok_or(None::<Failure>)
+        copy_rank(follower, job, source, which, files).await?.then_some(()).ok_or(None::<Failure>)
     });
     match try_join_all(copies).await {
         Ok(_) => Ok(true),
@@ -186,6 +204,13 @@ pub async fn copy(
         Some(lines) => last_lines(&follower.client, &source, which.rank, lines).await.unwrap_or_default(),
     };
     let mut tail_bytes = which.tail_bytes;
+    if which.from_byte > 0 {
+        if tail_bytes > 0 {
+            let end = end_of(&follower.client, &source, which.rank, std::mem::take(&mut tail_bytes)).await;
+            offset = end.map_or(0, |(start, _)| start);
+        }
+        offset = offset.max(which.from_byte);
+    }
     let mut pull = Progress::new();
     let mut unheard_since = tokio::time::Instant::now();
     let mut has_looked = false;
@@ -272,7 +297,7 @@ pub async fn look(follower: &Follower, job_id: u64) -> Result<v1::Job, Failure> 
 }
 
 /// Whether the attempt is the job's newest and still runs.
-async fn is_live(follower: &Follower, job_id: u64, source: &Source) -> bool {
+pub async fn is_live(follower: &Follower, job_id: u64, source: &Source) -> bool {
     let look = async |client: Client| client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await;
     follower.call(job_id, look).await.is_ok_and(|job| job.token == source.token)
 }

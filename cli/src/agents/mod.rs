@@ -6,6 +6,7 @@ pub mod input;
 mod lines;
 pub mod logs;
 pub mod measured;
+pub mod sinks;
 pub mod source;
 pub mod steps;
 pub mod whereabouts;

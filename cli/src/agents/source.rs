@@ -18,6 +18,8 @@ pub struct Which {
     pub tail_bytes: u64,
     /// Only this many of the last lines.
     pub lines: Option<u32>,
+    /// The bytes before this one are left out.
+    pub from_byte: u64,
     /// The command started the job, so it goes on when the output's reader is gone.
     pub is_own: bool,
     /// Reports on stderr where each attempt runs.

@@ -8,6 +8,7 @@ use proto::v1;
 
 use crate::Global;
 use crate::agents::logs::{has_not_started, look, stream_job};
+use crate::agents::sinks::Printed;
 use crate::agents::source::{Which, has_writers};
 use crate::array::{common, indexes, join, nth_of, unstarted, without};
 use crate::connect::follow::Follower;
@@ -87,7 +88,7 @@ async fn print(follower: &Follower, word: Word, which: Which) -> Outcome {
     if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
         return of_tasks(follower, &job, &array.ranges, which).await;
     }
-    stream_job(follower, job.id, which).await?;
+    stream_job(follower, job.id, which, Some(&Printed::default())).await?;
     if which.follow && has_writers(&job) {
         job = look(follower, job.id).await.unwrap_or_default();
     }
@@ -112,10 +113,11 @@ async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange]
         join(&mut absent);
     }
     let there = named.iter().flat_map(|range| without(*range, &absent)).flat_map(|range| range.first..=range.last);
+    let printed = &Printed::default();
     let one = |index: u32| {
         let id = array.id + 1 + u64::from(nth_of(&all, index).unwrap_or_default());
         let task = Some(JobRef::of(array.id).task(index));
-        async move { (index, stream_job(follower, id, Which { task, ..which }).await) }
+        async move { (index, stream_job(follower, id, Which { task, ..which }, Some(printed)).await) }
     };
     let mut ends = pin!(stream::iter(there).map(one).buffer_unordered(if which.follow { FOLLOWED } else { 1 }));
     let (mut silent, mut code, mut is_printed) = (common(named, &absent), None, false);

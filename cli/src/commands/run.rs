@@ -182,7 +182,7 @@ async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) ->
             Ok(Some(left)) => return left.outcome(job_id, which.rank),
             streamed => streamed.map(drop),
         },
-        false => logs::stream_job(follower, job_id, which).await,
+        false => logs::stream_job(follower, job_id, which, None).await,
     };
     let job = until_ended(follower, job_id, true).await?;
     // An attempt that could not start has no output, and the job's end says why.

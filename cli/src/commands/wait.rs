@@ -18,6 +18,7 @@ use crate::progress::{Progress, bar};
 use crate::selectors::{JobRef, Jobs, Target, spans};
 use crate::texts::attempts::{could_not_start, failed_otherwise};
 use crate::texts::end::{failed_rank, tell};
+use crate::texts::sinks::caveat;
 use crate::texts::{again, under_way, waits};
 use crate::values::duration_ms;
 use crate::words::span;
@@ -119,12 +120,16 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
         }
         let tasks = tasks_that_ended(client, job.id, &FAILED).await.ok()?;
         let tasks = all_indexes(&tasks[..tasks.len().min(NAMED)]);
-        return Some(format!("ares logs -n 20 {}_{tasks} shows how the output of failed tasks ends.", job.id));
+        return Some(format!(
+            "ares logs -n 20 {}_{tasks} shows how the output of failed tasks ends{}.",
+            job.id,
+            caveat(job)
+        ));
     }
     let has_failed = FAILED.contains(&job.result.as_ref()?.outcome.as_str());
     // Another rank than the first is named with the job's end.
     (has_failed && could_not_start(job.attempts.last()?).is_none() && failed_rank(job).is_none())
-        .then(|| format!("ares logs -n 20 {} shows how its output ends.", label(job)))
+        .then(|| format!("ares logs -n 20 {} shows how its output ends{}.", label(job), caveat(job)))
 }
 
 async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Format) -> Outcome {

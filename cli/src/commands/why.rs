@@ -12,7 +12,8 @@ use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format};
 use crate::selectors::OneJob;
 use crate::texts::attempts::could_not_start;
-use crate::texts::end::ending;
+use crate::texts::end::{ending, failed_rank};
+use crate::texts::sinks::caveat;
 use crate::texts::why::{lines, row};
 use crate::texts::{draining, enforced, silence};
 
@@ -52,8 +53,9 @@ fn ended(job: &v1::Job) -> Vec<String> {
     lines.extend(more.iter().map(|more| row("", more)));
     let has_output = job.array.is_none() && job.attempts.last().is_some_and(|last| could_not_start(last).is_none());
     let (name, id) = (label(job), job.id);
+    let logs = failed_rank(job).map_or(format!("ares logs {name}"), |rank| format!("ares logs {name} -r {rank}"));
     lines.push(match has_output {
-        true => row("Output", &format!("ares logs {name} prints it, ares logs {name} --lines 20 its end")),
+        true => row("Output", &format!("{logs} prints it, {logs} --lines 20 its end{}", caveat(job))),
         false => row("More", &format!("ares show {id} has its attempts")),
     });
     lines

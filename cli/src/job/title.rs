@@ -5,7 +5,7 @@ use std::path::Path;
 use crate::script;
 
 /// Programs that run another one, or a file that they are given.
-const RUNNERS: [&str; 26] = [
+const RUNNERS: [&str; 27] = [
     "accelerate",
     "apptainer",
     "bash",
@@ -26,6 +26,7 @@ const RUNNERS: [&str; 26] = [
     "python3",
     "Rscript",
     "ruby",
+    "setsid",
     "sh",
     "stdbuf",
     "time",
@@ -111,6 +112,7 @@ mod tests {
             ("bash -lc 'module load cuda; nvidia-smi -L'", Some("nvidia-smi")),
             ("sh -c 'echo $RANK; exit 3'", None),
             ("sh -c true", None),
+            ("sh -c 'trap : TERM; setsid sleep 9'", None),
             ("sh -c 'sleep $((N+1))'", None),
             ("sh -c 'exit $((ARES_TASK_INDEX == 3))'", None),
             ("sh -c 'echo \"$(( (A) | B ))\" $[C] ${D}; $E'", None),

@@ -65,7 +65,7 @@ impl From<Fault> for Failure {
 impl From<Failure> for Fault {
     fn from(failure: Failure) -> Self {
         let failure = explained(failure);
-        let advice = if failure.advice.is_empty() { String::new() } else { format!(". {}", failure.advice) };
+        let advice = if failure.advice.is_empty() { String::new() } else { format!("; {}", failure.advice) };
         let told = format!("{}{advice}", failure.message);
         let theirs = match failure.code {
             UNAVAILABLE => NO_CONTACT,
@@ -106,6 +106,6 @@ mod tests {
             "{told}"
         );
         let usage = Fault::from(Failure::usage("no number").advise("write one"));
-        assert_eq!(usage.lines("srun"), "srun: error: no number. write one");
+        assert_eq!(usage.lines("srun"), "srun: error: no number; write one");
     }
 }

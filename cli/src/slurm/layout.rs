@@ -13,7 +13,7 @@ pub struct Place {
     /// The job's first process there.
     pub rank: u32,
     pub cores: u32,
-    /// As the variables of the job name them; empty on other machines than srun's own.
+    /// As the variables of the job name them; on other machines than srun's own, names that only claims use.
     pub gpus: Vec<String>,
     /// srun runs there, too.
     pub is_here: bool,
@@ -109,16 +109,16 @@ impl Wanted {
     /// The GPUs of the tasks there, and what holds them and their cores. `None`: too few are free.
     fn claim(&self, place: &Place, tasks: u32, claims: &Claims) -> Result<Option<Held>, Fault> {
         let gpus = match self.gpus {
-            // The agent of another machine gives out the GPUs there.
-            _ if !place.is_here => 0,
+            // The agent of another machine gives a GPU to one task alone, so tasks that share some see all.
+            Gpus::OfNode(_) if !place.is_here && tasks > 1 => 0,
             Gpus::Any => 0,
             Gpus::OfTask(each) => each.saturating_mul(tasks),
             Gpus::OfNode(all) => all,
         };
         let Some(first) = place.gpus.get(..gpus as usize) else {
-            let has = place.gpus.len();
+            let (has, node) = (place.gpus.len(), &place.name);
             return Err(Fault::new(format!(
-                "Unable to create step: it asks for {gpus} GPUs, and the job has {has} here"
+                "Unable to create step: it asks for {gpus} GPUs, and the job has {has} on {node}"
             )));
         };
         if self.overlaps {

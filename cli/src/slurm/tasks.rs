@@ -5,7 +5,7 @@ use std::fs::{File, OpenOptions, create_dir_all};
 use std::io::{self, Read, Write};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use gpu_agent::agent::attached::filled;
 use gpu_agent::agent::slurm::{ranged, repeated};
 use gpu_agent::discovery::amd::SELECTED;
-use gpu_agent::shim::steps::keeper::selecting;
+use gpu_agent::shim::steps::keeper::{PREFERRED, selecting};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::set_parent_process_death_signal;
@@ -134,11 +134,13 @@ impl Step {
         let tasks = self.tasks();
         let (ended, endings) = mpsc::channel();
         let mut running: BTreeMap<u32, Pid> = BTreeMap::new();
+        let mut inputs = Vec::new();
         for task in &tasks {
             let (mut child, readers) = self.start(task, &tasks).map_err(|fault| {
                 signal_all(&running, Signal::SIGTERM);
                 fault.behind(&format!("task {}: {}", task.rank, self.command[0]))
             })?;
+            inputs.extend(child.stdin.take());
             running.insert(task.rank, Pid::from_raw(child.id() as i32));
             let (ended, rank) = (ended.clone(), task.rank);
             thread::spawn(move || {
@@ -149,6 +151,9 @@ impl Step {
             });
         }
         drop(ended);
+        if !inputs.is_empty() {
+            thread::spawn(move || hand_out(io::stdin(), inputs));
+        }
         Ok(self.wait(&tasks, &endings, running))
     }
 
@@ -246,13 +251,13 @@ impl Step {
 
     fn there(&self, task: &Task<'_>) -> io::Result<Command> {
         let mut command = beside(self.job_id, task.part.place.rank)?;
-        let gpus = match self.gpus {
-            Gpus::OfTask(each) => each,
-            Gpus::OfNode(all) if task.part.tasks == 1 => all,
-            // Tasks that share GPUs see all.
-            _ => 0,
-        };
-        command.args(["--gpus", &gpus.to_string(), "--chdir"]).arg(&self.dir);
+        let gpus = self.gpus_of(task);
+        let places = task.part.place.gpus.iter().enumerate().filter(|(_, gpu)| gpus.contains(gpu));
+        let places: Vec<String> = places.map(|(place, _)| place.to_string()).collect();
+        command.args(["--gpus", &gpus.len().to_string(), "--chdir"]).arg(&self.dir);
+        if !places.is_empty() {
+            command.args(["--env", &format!("{PREFERRED}={}", places.join(","))]);
+        }
         let own: BTreeMap<String, String> = self.variables(task).into_iter().collect();
         for name in self.env.keys().chain(own.keys()).filter(|name| travels(name)) {
             command.args(["--env", name]);
@@ -261,14 +266,24 @@ impl Step {
         Ok(command)
     }
 
-    /// The variables by which a task on this machine sees its GPUs alone.
-    fn visible(&self, task: &Task<'_>) -> Vec<(String, String)> {
+    /// Empty = all of the job there.
+    fn gpus_of(&self, task: &Task<'_>) -> Vec<String> {
         let all = task.part.gpus.iter().cloned();
-        let own: Vec<String> = match self.gpus {
+        match self.gpus {
             Gpus::OfTask(each) => all.skip((task.local * each) as usize).take(each as usize).collect(),
             _ => all.collect(),
-        };
+        }
+    }
+
+    /// The variables by which a task on this machine sees its GPUs alone.
+    fn visible(&self, task: &Task<'_>) -> Vec<(String, String)> {
+        let own = self.gpus_of(task);
         if own.is_empty() { Vec::new() } else { selecting(&own, self.env.contains_key(SELECTED)) }
+    }
+
+    /// The variables of the first task.
+    pub fn first_variables(&self) -> Vec<(String, String)> {
+        self.tasks().first().map(|task| self.variables(task)).unwrap_or_default()
     }
 
     fn variables(&self, task: &Task<'_>) -> Vec<(String, String)> {
@@ -302,10 +317,10 @@ impl Step {
         values.into_iter().chain(launcher).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
-    /// What is typed or piped here goes to one task.
+    /// What is typed or piped here goes to one task, or to all.
     fn input(&self, task: &Task<'_>) -> Result<Stdio, Fault> {
         Ok(match &self.stdin {
-            Sink::Own if task.rank == 0 => Stdio::inherit(),
+            Sink::Own => Stdio::piped(),
             Sink::OfTask(rank) if *rank == task.rank => Stdio::inherit(),
             Sink::File(pattern) => Stdio::from(File::open(self.dir.join(self.name(pattern, task)?))?),
             _ => Stdio::null(),
@@ -359,6 +374,15 @@ impl Step {
 /// Whether a variable follows a task to another machine.
 fn travels(name: &str) -> bool {
     !name.starts_with("ARES_") && !OF_MACHINE.contains(&name)
+}
+
+/// Gives the input to each task that still takes it, at the pace of the slowest.
+fn hand_out(mut from: impl Read, mut tasks: Vec<ChildStdin>) {
+    let mut buffer = vec![0; 64 << 10];
+    while !tasks.is_empty() {
+        let Ok(count @ 1..) = from.read(&mut buffer) else { return };
+        tasks.retain_mut(|task| task.write_all(&buffer[..count]).is_ok());
+    }
 }
 
 /// Passes lines on with a label before each. A progress bar, which returns to the beginning of its line, does not wait for

@@ -3,6 +3,7 @@
 use proto::v1;
 
 use super::memory;
+use super::sinks::caveat;
 use crate::array::summary;
 use crate::words::span;
 
@@ -28,17 +29,30 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
         return Some((format!("{}: {}", result.outcome, told.join("; ")), Vec::new()));
     }
     let text = job.attempts.last().map(|attempt| attempt.text.as_str()).filter(|text| !text.is_empty());
+    let text = text.map(|text| of_script(job, text));
     let why = text.filter(|_| result.outcome != "SUCCEEDED").map(|text| format!(": {text}")).unwrap_or_default();
     let cause = if result.cause.is_empty() { String::new() } else { format!("{}, ", result.cause) };
     let end = format!("{} ({cause}attempt {}, token {}{exit}){why}", result.outcome, result.attempt, result.token);
     let mut more = Vec::new();
     if let Some(rank) = failed_rank(job).filter(|_| result.outcome != "SUCCEEDED") {
-        more.push(format!("ares logs {} -r {rank} shows all that it wrote.", job.id));
+        more.push(format!("ares logs {} -r {rank} shows all that it wrote{}.", job.id, caveat(job)));
     }
     more.extend(cut_short(job, result));
     more.extend(memory::warning(job).or_else(|| killed(result)));
     more.extend(memory::hint(job));
     Some((end, more))
+}
+
+/// A batch script is rank 0 of its job, and no task of srun.
+fn of_script(job: &v1::Job, text: &str) -> String {
+    let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
+    let is_alone = shape.is_some_and(|shape| shape.nodes == 1 && shape.ranks_per_node <= 1);
+    let body = job.spec.as_ref().and_then(|spec| spec.body.as_ref()).filter(|body| body.no_rank_variables);
+    let attached = body.and_then(|body| body.attached.as_ref());
+    let is_batch = attached.is_some_and(|attached| !attached.script.is_empty() && (attached.once || is_alone));
+    text.strip_prefix("rank 0 ")
+        .filter(|_| is_batch)
+        .map_or_else(|| text.to_owned(), |rest| format!("its script {rest}"))
 }
 
 /// Where an ended job ran last, and what went wrong.

@@ -10,6 +10,7 @@ pub mod memory;
 pub mod resubmit;
 pub mod shape;
 pub mod silence;
+pub mod sinks;
 pub mod under_way;
 pub mod usage;
 pub mod waits;

@@ -102,7 +102,7 @@ fn flat(text: &str) -> String {
 }
 
 /// The letters that stand behind a `%`.
-fn letters(pattern: &str) -> String {
+pub fn letters(pattern: &str) -> String {
     let letters = RefCell::new(String::new());
     let _ = filled(pattern, |letter| {
         letters.borrow_mut().push(letter);

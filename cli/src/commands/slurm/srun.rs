@@ -51,7 +51,7 @@ const OPTIONS: &[Opt] = &[
     opt("het-group", '\0', Value, No("jobs have one kind of part")),
     opt("ignore-signals", '\0', Value, No("trap '' SIGNAL before srun")),
     opt("immediate", 'I', Perhaps, No("Ctrl-C ends the wait")),
-    opt("input", 'i', Value, But("the first task alone gets the input")),
+    opt("input", 'i', Value, But("without it the first task alone gets the input")),
     opt("interactive", '\0', Nothing, Idle),
     opt("jobid", '\0', Value, Yes),
     opt("kill-on-bad-exit", 'K', Perhaps, Yes),
@@ -129,6 +129,8 @@ const OF_STEP: [&str; 12] = [
 const OF_TASKS: [&str; 4] = ["error", "input", "label", "output"];
 /// Variables that a task has even with `--export=NONE`.
 const BASE: [&str; 7] = ["HOME", "LOGNAME", "PATH", "SHELL", "TMPDIR", "USER", "LANG"];
+/// Variables that `--pty` leaves as the job has them, so that srun in its shell still starts all tasks.
+const OF_JOB: [&str; 4] = ["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_TASKS_PER_NODE"];
 /// Between two looks for room.
 const AGAIN: Duration = Duration::from_millis(200);
 
@@ -152,10 +154,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     };
     let job_id = named.parse().map_err(|_| Fault::new(format!("Invalid job id: {named}")))?;
     let is_inside = variable("ARES_JOB_ID").is_some_and(|own| own == named);
-    if line.has("pty") {
-        return Err(on_terminal(&line, job_id, is_inside)?);
-    }
-    if let Some(other) = typed(&line).iter().find(|said| said.name.starts_with("container-")) {
+    if let Some(other) = typed(&line).iter().find(|said| said.name.starts_with("container-") && !line.has("pty")) {
         let why = "a step runs in the image of its job, which sbatch --container-image names";
         return Err(Fault::new(format!("--{} can't be had within a job: {why}", other.name)));
     }
@@ -164,7 +163,10 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     } else {
         places(job_id, is_inside, global)?
     };
-    let step = step(&line, job_id, &places)?;
+    if line.has("pty") {
+        return Err(on_terminal(&line, job_id, &places)?);
+    }
+    let step = step(&line, wanted(&line)?, job_id, &places)?;
     step.pass_signals_on()?;
     Ok(ExitCode::from(step.run()?))
 }
@@ -208,14 +210,14 @@ fn places(job_id: u64, is_inside: bool, global: &Global) -> Result<Vec<Place>, F
 fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<Place> {
     let place = |part: &v1::PlacedPart| {
         let is_here = own == Some(part.node.as_str());
-        let gpus = if is_here { gpus() } else { Vec::new() };
+        let there = 0..part.gpu_slots.len() / part.ranks.max(1) as usize;
+        let gpus = if is_here { gpus() } else { there.map(|place| format!("{}.gpu{place}", part.node)).collect() };
         Place { name: part.node.clone(), rank: part.first_rank, cores: part.cores.max(1), gpus, is_here }
     };
     job.parts.iter().map(place).collect()
 }
 
-fn step(line: &Line, job_id: u64, places: &[Place]) -> Result<Step, Fault> {
-    let wanted = wanted(line)?;
+fn step(line: &Line, wanted: Wanted, job_id: u64, places: &[Place]) -> Result<Step, Fault> {
     let claims = Claims::here()?;
     let mut is_told = false;
     let (number, parts) = loop {
@@ -239,7 +241,7 @@ fn step(line: &Line, job_id: u64, places: &[Place]) -> Result<Step, Fault> {
         dir: line.value("chdir").map_or_else(std::env::current_dir, std::path::absolute)?,
         gpus: wanted.gpus,
         parts,
-        stdin: sink("input").unwrap_or_default(),
+        stdin: sink("input").unwrap_or(Sink::OfTask(0)),
         stdout: sink("output").unwrap_or_default(),
         stderr: sink("error"),
         appends: line.value("open-mode").is_some_and(|mode| mode.starts_with('a')),
@@ -305,20 +307,27 @@ fn environment(line: &Line) -> BTreeMap<String, String> {
 }
 
 /// Puts this terminal at one command of the job. Returns only a failure.
-fn on_terminal(line: &Line, job_id: u64, is_inside: bool) -> Result<Fault, Fault> {
-    let mut command = match is_inside {
-        true => Command::new(&line.operands[0]),
-        false => {
-            let mut exec = beside(job_id, 0)?;
-            exec.args(["--pty", "--", &line.operands[0]]);
-            exec
-        }
-    };
-    command.args(&line.operands[1..]);
-    if is_inside {
-        command.envs(environment(line)).env("SLURM_PROCID", "0").env("SLURM_LOCALID", "0");
+fn on_terminal(line: &Line, job_id: u64, places: &[Place]) -> Result<Fault, Fault> {
+    let mut named = wanted(line)?.named;
+    if named.is_empty() {
+        named.extend(places.iter().filter(|place| place.is_here).map(|place| place.name.clone()));
     }
-    Ok(command.exec().into())
+    let one = Wanted { tasks: Some(1), named, overlaps: true, ..Wanted::default() };
+    let step = step(line, one, job_id, places)?;
+    let own = step.first_variables().into_iter().filter(|(name, _)| !OF_JOB.contains(&name.as_str()));
+    let mut command;
+    match step.parts.first().map(|part| &part.place).filter(|place| !place.is_here) {
+        None => {
+            command = Command::new(&line.operands[0]);
+            command.envs(&step.env).envs(own);
+        }
+        Some(place) => {
+            command = beside(job_id, place.rank)?;
+            command.args(own.map(|(name, value)| format!("--env={name}={value}")));
+            command.args(["--pty", "--", &line.operands[0]]);
+        }
+    }
+    Ok(command.args(&line.operands[1..]).exec().into())
 }
 
 /// The name of the job for this command.
@@ -378,7 +387,8 @@ async fn run_within(line: &Line, spec: &v1::JobSpec, follower: &Follower, job_id
     let mut submitted: BTreeMap<String, String> =
         submitted.map(|(name, value)| (name.clone(), value.clone())).collect();
     submitted.insert("SLURM_JOB_NAME".to_owned(), spec.name.clone());
-    let mut step = step(&of_step(line, &submitted), job_id, &places_of(&job, None))?;
+    let line = of_step(line, &submitted);
+    let mut step = step(&line, wanted(&line)?, job_id, &places_of(&job, None))?;
     step.env.extend(submitted);
     let (tell, ended) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || tell.send(step.run()));

@@ -35,6 +35,8 @@ const LONG: Duration = Duration::from_secs(3_600);
 const FIRST_WORDS: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 const GPUS_COME: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
+/// Among the variables of a step: the GPUs that it takes if they are free, by their places in the rank's list, such as `2,3`.
+pub const PREFERRED: &str = "ARES_PREFERRED_GPUS";
 
 /// The caller is the process's standard input, the rank's own order its standard output, and the way into the rank's
 /// container, if it has one, its standard error. `dir`: the rank's.
@@ -64,11 +66,16 @@ pub fn refuse(caller: &OwnedFd, failure: String) -> io::Result<()> {
 }
 
 /// Waits until the GPUs are free that the step asks for. `None` = its caller has left meanwhile.
-fn claimed(dir: &Path, spec: &Spec, count: usize, caller: &OwnedFd) -> io::Result<Option<Claim>> {
+fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Claim>> {
     // Those of AMD have numbers in the other variable, which begin at 0 for each rank.
     let listed = if spec.has_amd_gpus { amd::SELECTED } else { DEVICES };
     let devices = spec.env.iter().rev().find(|(name, _)| name == listed).map_or("", |(_, value)| value.as_str());
-    let all: Vec<&str> = devices.split(',').filter(|device| !device.is_empty()).collect();
+    let preferred = start.env.get(PREFERRED).map_or("", String::as_str);
+    let preferred: Vec<usize> = preferred.split(',').filter_map(|place| place.parse().ok()).collect();
+    let mut all: Vec<(usize, &str)> = devices.split(',').filter(|device| !device.is_empty()).enumerate().collect();
+    all.sort_by_key(|(place, _)| !preferred.contains(place));
+    let all: Vec<&str> = all.into_iter().map(|(_, device)| device).collect();
+    let count = start.gpus as usize;
     if count > all.len() {
         return Err(io::Error::other(format!(
             "{count} GPUs are asked for, and this process of the job has {}",
@@ -94,7 +101,8 @@ fn claimed(dir: &Path, spec: &Spec, count: usize, caller: &OwnedFd) -> io::Resul
 /// The order for the step's command, made from that for the rank's.
 fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     spec.argv.clone_from(&start.argv);
-    spec.env.extend(start.env.iter().map(|(name, value)| (name.clone(), value.clone())));
+    let named = start.env.iter().filter(|(name, _)| *name != PREFERRED);
+    spec.env.extend(named.map(|(name, value)| (name.clone(), value.clone())));
     if !claim.gpus.is_empty() {
         spec.env.extend(selecting(&claim.gpus, spec.has_amd_gpus));
     }
@@ -127,7 +135,7 @@ struct Step {
 impl Step {
     /// `None` = its caller has left.
     fn prepare(dir: &Path, spec: Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Self>> {
-        let Some(claim) = claimed(dir, &spec, start.gpus as usize, caller)? else { return Ok(None) };
+        let Some(claim) = claimed(dir, &spec, start, caller)? else { return Ok(None) };
         let spec = ordered(spec, start, &claim);
         let mut mask = SigSet::empty();
         mask.add(Signal::SIGCHLD);
