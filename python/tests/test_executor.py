@@ -20,7 +20,18 @@ from typing import Any
 import pytest
 from clusters import SOON, Site, until
 
-from ares import CannotRunWarning, Cluster, Executor, JobFailed, JobFuture, RemoteTraceback, TaskError, TooLarge, _keys
+from ares import (
+    AresError,
+    CannotRunWarning,
+    Cluster,
+    Executor,
+    JobFailed,
+    JobFuture,
+    RemoteTraceback,
+    TaskError,
+    TooLarge,
+    _keys,
+)
 from ares._transport import Messages
 
 # With ARES_TEST_TASKS=1000 it takes minutes on two cores.
@@ -230,6 +241,16 @@ def test_calls_that_differ_have_other_digests() -> None:
     digests = [_keys.digest(it) for it in calls()]
     assert len(set(digests)) == len(digests)
     assert digests == [_keys.digest(it) for it in calls()]
+
+
+def test_a_failed_repetition_leaves_the_earlier_tasks(cluster: Cluster) -> None:
+    with Executor(cluster, hold=True) as pool:
+        first = pool.submit_each(abs, range(2), key="refused")
+        assert first[1].cancel()
+        with Executor(cluster, tenant="no-such") as other, pytest.raises(AresError):
+            other.submit_each(abs, range(2), key="refused")
+        assert first[0].job.show()["state"] == "PENDING"
+        assert first[0].cancel()
 
 
 def test_cancelled_tasks_of_a_key_are_submitted_again(cluster: Cluster) -> None:

@@ -206,6 +206,9 @@ class Executor(concurrent.futures.Executor):
                 self._fetchers[-1].start()
         # By the places of their tasks.
         futures: dict[int, JobFuture[Any]] = {}
+        submitted: list[JobFuture[Any]] = []
+        # Looked at only with a key: the others are all new.
+        known = set(self._pending) if key or self._key else set()
         try:
             fields = {"name": _name(fn), "command": ["call.py"], **self._fields}
             room = _calls.JOB_BYTES - len(json.dumps(fields)) - 1024
@@ -227,14 +230,18 @@ class Executor(concurrent.futures.Executor):
                         ids = range(whole + 1, whole + 1 + count) if is_array else range(0)
                         for place, id in enumerate(ids or [whole], first):
                             futures[place] = self._future(id, whole, fn, is_chunk)
+                            submitted.append(futures[place])
                         expect(whole, ids)
                     first, hopeless = first + count, answer if answer["hopeless"] else hopeless
             if hopeless:
                 warn_if_hopeless(hopeless, depth=2)
         except BaseException:
-            # The caller gets none of the futures.
+            # The caller gets none of the futures. Tasks that were taken over from an earlier run go on.
             with contextlib.suppress(AresError):
-                self._cancel(list(futures.values()))
+                self._cancel(submitted)
+            for future in futures.values():
+                if future.job.id not in known:
+                    future._drop()
             raise
         finally:
             self._count(-1)

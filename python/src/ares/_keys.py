@@ -123,6 +123,7 @@ class Earlier:
     def kept(self, calls: str) -> Iterator[Kept]:
         """For each place at most one task, the newest that has a result or may still get one."""
         taken: set[int] = set()
+        self._is_silent = False
         for whole, first in sorted(self._jobs.get(calls, ()), reverse=True):
             kept = Kept(whole)
             for place, (id, state) in enumerate(self._tasks(self._cluster.job(whole)), first):
