@@ -302,6 +302,7 @@ async fn a_machine_with_a_new_name_is_listed_once() {
     let cloned = MachineFacts { name: "cloned".into(), boot_id: vec![2; 16].into(), ..machine() };
     Agent::of(&running, cloned).await;
     assert_eq!(names().await, ["other", "renamed", "cloned"], "a machine of its own");
+    assert_eq!(nodes(&running).await[1].former_names, ["n1"], "a clone does not take them");
 
     // It is counted once, too.
     let mut at = ClusterClient::connect(format!("http://{}", running.api_addr)).await.expect("it listens");

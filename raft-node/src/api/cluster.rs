@@ -15,7 +15,7 @@ use super::operate::Author;
 use super::{Api, kept, requests, status, words};
 use crate::leader::LeaderContext;
 use crate::leader::keeper::UNHEARD_MS;
-use crate::leader::rivals::is_renamed;
+use crate::leader::rivals::{is_renamed, renamed_to};
 use crate::level::LevelError;
 use crate::members::Member;
 use crate::replica::Peer;
@@ -445,13 +445,22 @@ pub(super) fn renamed(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMap<Node
     if hidden.is_empty() {
         return BTreeMap::new();
     }
-    let mut newest = BTreeMap::new();
+    let mut of_machine: BTreeMap<[u8; 16], Vec<(NodeId, &Node)>> = BTreeMap::new();
     for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
-        let this = (node.value.registered_clock_ms, *id);
-        let known = newest.entry(node.value.machine_id).or_insert(this);
-        *known = this.max(*known);
+        of_machine.entry(node.value.machine_id).or_default().push((*id, &node.value));
     }
-    let present = |id: &NodeId| Some((*id, newest.get(&state.nodes.get(id)?.value.machine_id)?.1));
+    let present = |id: &NodeId| {
+        let old = &state.nodes.get(id)?.value;
+        // Clones have its machine id, too.
+        let is_it = |(id, new): &&(NodeId, &Node)| {
+            let is_named = matches!(&old.admin, NodeAdmin::Out { reason, .. } if *reason == renamed_to(&new.name));
+            let has_gpu = old.gpus.iter().any(|gpu| state.index.gpus.get(&gpu.uuid) == Some(id));
+            is_named || has_gpu || new.boot_id == old.boot_id
+        };
+        let all = of_machine.get(&old.machine_id)?;
+        let only = all.first().filter(|_| all.len() == 1 && is_renamed(old));
+        Some((*id, all.iter().find(is_it).or(only)?.0))
+    };
     hidden.iter().filter_map(present).collect()
 }
 

@@ -268,6 +268,11 @@ pub async fn renamed(state: &State, newer: &RegisterNode, instance: &[u8], tls: 
     leave(state, (id, older), newer)
 }
 
+/// The reason of a node whose machine has taken this name.
+pub(crate) fn renamed_to(name: &str) -> String {
+    format!("{RENAMED}: it is called {name} now")
+}
+
 /// Whether the machine of this name has taken another one.
 pub(crate) fn is_renamed(node: &Node) -> bool {
     matches!(&node.admin, NodeAdmin::Out { reason, .. } if reason.starts_with(RENAMED))
@@ -296,7 +301,7 @@ fn leave(state: &State, (id, older): (NodeId, &Node), newer: &RegisterNode) -> V
     let why = format!("it is called {} now", newer.name);
     let mut commands = Vec::new();
     if older.admin == NodeAdmin::Ready {
-        let out = Some(NodeOut { reason: format!("{RENAMED}: {why}"), evict_in_ms: None });
+        let out = Some(NodeOut { reason: renamed_to(&newer.name), evict_in_ms: None });
         commands.push(Command::NodeAdmin { node: id, out });
     }
     let is_held = |token: &Token| {
