@@ -7,7 +7,7 @@ use proto::rpc::Caller;
 use proto::{Failure, Rpc, Secret, error, reason};
 use scheduling::reason::span;
 use statemachine::command::Command;
-use statemachine::people::{ACCOUNTS, NEWCOMERS, ROOT};
+use statemachine::people::{ACCOUNTS, ROOT};
 use statemachine::record::Role;
 use statemachine::sight::Reader;
 use statemachine::{Cmd, JobId, Outcome, State, Token};
@@ -96,12 +96,9 @@ pub(crate) fn explained(refusal: Status, person: Option<&Person>) -> Status {
     }
 }
 
-/// An admin whom people can ask. The package's account founds its clusters, and is no person.
+/// An admin whom people can ask.
 fn an_admin(state: &State) -> &str {
-    const SERVICE: &str = "ares";
-    let admins = state.people.iter().filter(|(_, person)| person.role == Role::Admin);
-    let mut admins = admins.map(|(name, _)| name.as_str());
-    admins.find(|name| ![NEWCOMERS, ROOT, SERVICE].contains(name)).unwrap_or("root on a replica's machine")
+    Some(state.an_admin()).filter(|name| *name != ROOT).unwrap_or("root on a replica's machine")
 }
 
 /// `a user`, `an operator`.
