@@ -7,7 +7,7 @@ use std::sync::Arc;
 use statemachine::record::{Job, Phase};
 use statemachine::spec::{AfterKind, Shape};
 use statemachine::state::Index;
-use statemachine::{NodeId, State, TaskKey};
+use statemachine::{NodeId, State, TaskKey, TenantId};
 
 use crate::bottleneck::bottleneck;
 use crate::cache::Cache;
@@ -81,6 +81,8 @@ pub struct Explainer<'a> {
     machines: Machines<'a>,
     cache: &'a mut Cache,
     by_shape: BTreeMap<&'a Shape, Arc<Reason>>,
+    /// The limit of a tenant that holds such jobs back on each machine.
+    limits: BTreeMap<(TenantId, &'a Shape), Option<Arc<Reason>>>,
     /// The outlook of a whole cycle, which knows the planner's own reasons.
     outlook: Option<Arc<Outlook>>,
 }
@@ -93,6 +95,7 @@ impl<'a> Explainer<'a> {
             machines: Machines::new(state, cache.held.clone(), unheard),
             cache,
             by_shape: BTreeMap::new(),
+            limits: BTreeMap::new(),
             outlook: None,
         }
     }
@@ -151,10 +154,11 @@ impl<'a> Explainer<'a> {
             Arc::new(uncut(state, spec, &reason))
         };
         let reason = self.by_shape.entry(shape).or_insert_with(explained).clone();
+        let hit = || Planned::default().hit_on_all_machines(state, job.tenant, &state.cut_of(spec)).map(Arc::new);
         if reason.ends_with_time()
-            && let Some(limit) = Planned::default().hit_on_all_machines(state, job.tenant, &state.cut_of(spec))
+            && let Some(limit) = self.limits.entry((job.tenant, shape)).or_insert_with(hit)
         {
-            return Some(Arc::new(limit));
+            return Some(limit.clone());
         }
         if *reason != Reason::Soon {
             return Some(reason);
