@@ -52,7 +52,8 @@ impl Meter {
         let at = Instant::now();
         for (token, own) in parts {
             let mut gpus = before.remove(&token).unwrap_or_default();
-            for (uuid, load) in loads.iter().filter(|(uuid, _)| own.contains(uuid)) {
+            let is_told = |load: &Load| load.busy_pct.is_some() || load.used_mib > 0;
+            for (uuid, load) in loads.iter().filter(|(uuid, load)| own.contains(uuid) && is_told(load)) {
                 let gpu =
                     gpus.entry(uuid.clone()).or_insert(Gpu { last: *load, at, looks: 0, busy_sum: 0, peak_mib: 0 });
                 (gpu.last, gpu.at, gpu.peak_mib) = (*load, at, gpu.peak_mib.max(load.used_mib));
