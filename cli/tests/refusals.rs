@@ -142,6 +142,12 @@ fn used_request_ids(cluster: &Cluster) {
     let holder = format!("Job {} has this request id, and its command is true", first.out.trim_end());
     cluster.ares(&other).refused(2, &["REQUEST_MISMATCH", &holder, "new request id"]);
 
+    for (option, value) in [("--begin", "now+1h"), ("--after", "afterany:last")] {
+        cluster
+            .ares(&["submit", "--request-id", "nightly", option, value, "--", "true"])
+            .refused(2, &["REQUEST_MISMATCH"]);
+    }
+
     // Both options mean something else the second time.
     let later = ["submit", "--request-id", "later", "--begin", "now+1h", "--after", "afterany:last", "--", "true"];
     let first = cluster.ares(&later).ok();

@@ -33,7 +33,7 @@ pub struct Printer {
 impl Printer {
     pub fn new(which: Which) -> Self {
         let lines = label(which).map(|label| Lines::new(&label, io::stdout().is_terminal()));
-        Self { is_own: which.is_own, is_at_begin: true, lines }
+        Self { is_own: which.is_own, is_at_begin: which.names_files, lines }
     }
 
     pub fn print(&mut self, mut bytes: &[u8]) -> io::Result<()> {

@@ -166,6 +166,7 @@ async fn copy_rank(
     which: Which,
     files: Option<&Printed>,
 ) -> Result<bool, Failure> {
+    let which = Which { names_files: crate::texts::sinks::of(job).is_some(), ..which };
     match files {
         Some(printed) => copy_with_file(follower, job, source, which, printed).await,
         None => copy(follower, job.id, source, which, job.result.is_some()).await,

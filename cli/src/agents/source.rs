@@ -28,6 +28,8 @@ pub struct Which {
     pub all_ranks: bool,
     /// It is one of several tasks, whose name stands before each line.
     pub task: Option<JobRef>,
+    /// The output begins with lines of its machine, which name the files that take it.
+    pub names_files: bool,
 }
 
 /// How long an agent that does not answer is asked again, once only its answer is missing.

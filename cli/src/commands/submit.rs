@@ -114,7 +114,7 @@ impl Submission<'_> {
     /// with the defaults of release 0.1.0.
     async fn repeated(&self) -> Result<Option<v1::SubmitJobReply>, Failure> {
         let first = request_id::submitted(self.client, &self.request_id).await;
-        let then = first.map(|first| self.job.as_at(first, self.spec.clone()));
+        let then = first.map(|first| self.job.as_at(first, self.spec.clone())).filter(|then| *then != self.spec);
         for spec in then.into_iter().chain([self.job.former_spec(RETRIES)?]) {
             if let Ok(reply) = self.client.submit_job(v1::SubmitJobRequest { job: Some(spec), ..self.request() }).await
             {

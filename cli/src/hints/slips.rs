@@ -40,7 +40,9 @@ pub fn check_program(body: &v1::Body, place: &Place, starts_now: bool) -> Result
     let Some(program) = body.argv.first().filter(|_| travelling(body).is_none()) else { return Ok(()) };
     let is_line =
         program.split_once(' ').is_some_and(|(first, _)| !first.contains('/') && found(first, place.path).is_some());
-    let why = match is_line && !place.here.join(program).exists() {
+    // With --chdir, "test runs/go.sh" may be a path on the machines.
+    let may_be_there = program.contains('/') && !body.cwd.is_empty() && body.cwd_inode == 0;
+    let why = match is_line && !may_be_there && !place.here.join(program).exists() {
         true => of_program(body, program, place),
         // With an inode the job starts in this very directory.
         false if starts_now && body.cwd_inode != 0 && program.contains('/') && Path::new(program).is_relative() => {
@@ -324,6 +326,9 @@ mod tests {
         std::fs::write(tools.join("mytool"), "").unwrap();
         let own = ["DATA".to_owned()].into();
         let place = Place { here, path: tools.as_os_str(), own: &own, options: &[] };
+        let spaced = body("'mytool runs/go.sh'");
+        assert!(check_program(&spaced, &place, true).is_err());
+        assert!(check_program(&v1::Body { cwd: "/on/machines".into(), ..spaced }, &place, true).is_ok());
         let told = |line: &str| match told(&body(line), &place) {
             Ok(told) => told.join(" "),
             Err(failure) => failure.message,

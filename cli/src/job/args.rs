@@ -265,13 +265,17 @@ impl JobArgs {
     /// then, and a file that the command names may be the job's own output.
     pub fn as_at(&self, first: v1::JobSpec, mut spec: v1::JobSpec) -> v1::JobSpec {
         let moves = |time: &str| !time.is_empty() && !time.contains('-');
-        if moves(&self.begin) {
+        if moves(&self.begin) && first.begin_unix_ms != 0 {
             spec.begin_unix_ms = first.begin_unix_ms;
         }
-        if moves(&self.deadline) {
+        if moves(&self.deadline) && first.deadline_unix_ms != 0 {
             spec.deadline_unix_ms = first.deadline_unix_ms;
         }
-        if self.after.iter().any(|after| after.contains("last") || after.contains('-')) {
+        let kinds = |all: &[v1::After]| -> std::collections::BTreeSet<_> {
+            all.iter().map(|it| (it.kind.clone(), it.delay_ms)).collect()
+        };
+        let has_moved = self.after.iter().any(|after| after.contains("last") || after.contains('-'));
+        if has_moved && kinds(&first.after) == kinds(&spec.after) {
             spec.after = first.after;
         }
         let was_fresh = first.body.is_some_and(|body| body.cwd.is_empty());

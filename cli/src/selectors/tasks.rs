@@ -6,7 +6,7 @@ use proto::{Client, reason, v1};
 
 use super::job::{JobRef, array_of};
 use crate::array::{RANGES, all_indexes, all_without, common, indexes, join, nth_of, unstarted};
-use crate::connect::calls::{known, read_mode};
+use crate::connect::calls::{known, read_mode, tasks_that_ended};
 use crate::connect::level::{Newer, level, needs_level};
 use crate::connect::user;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
@@ -155,10 +155,10 @@ impl Tasks {
             Steer::Release => drop(client.release_tasks(request).await?),
             Steer::Requeue => {}
         }
-        let outcomes = ["SUCCEEDED", "FAILED", "TIMED_OUT", "CANCELLED", "SKIPPED"].map(str::to_owned).to_vec();
-        let ended = client.list_tasks(v1::ListTasksRequest { array_job_id, read: read_mode(false), outcomes }).await?;
+        let outcomes = ["SUCCEEDED", "FAILED", "TIMED_OUT", "CANCELLED", "SKIPPED"];
+        let ended = tasks_that_ended(client, array_job_id, &outcomes).await?;
         let begun = all_without(&all_without(&named, &unstarted(&job)), &job.cancelled_indexes);
-        Ok((Some(Self { array: self.array, ranges: waiting }), self.tasks(&all_without(&begun, &ended.ranges))))
+        Ok((Some(Self { array: self.array, ranges: waiting }), self.tasks(&all_without(&begun, &ended))))
     }
 
     pub async fn cancel(&self, client: &Client) -> Result<(), Failure> {
