@@ -212,7 +212,7 @@ mod tests {
             ("limit=many", "limit", "\"many\"; it takes a value of type integer"),
             ("ended=1", "ended", "boolean"),
             ("state=DONE", "state[0]", "PENDING, STARTING"),
-            ("colour=red", "colour", "there is order, ended, limit"),
+            ("colour=red", "colour", "there is ended, limit, page, order"),
             ("limit=1&limit=2", "limit", "twice"),
         ] {
             let problem = parameters(list, &[], query).expect_err(query);
