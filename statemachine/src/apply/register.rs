@@ -6,7 +6,7 @@
 //! | listed running | kept, in the new epoch |
 //! | listed finished | its exits and release are recorded as by a report |
 //! | listed dead, or the machine has booted since | released; LOST unless all ranks had exited |
-//! | not listed, only Held, same fence file | kept for the new agent, which may still start it |
+//! | not listed, only Held, same fence file, not left out before | kept for the new agent, which may still start it |
 //! | anything else | LOST; its GPUs stay taken until silence or an operator frees them |
 //!
 //! A running attempt without a live lease is an orphan: its GPUs stay taken and its job on hold until it is gone.
@@ -525,14 +525,17 @@ fn keep(state: &mut State, token: Token, node: NodeId, started: bool) {
 /// The agent does not know the part, so its processes, if there are any, end at their lease's deadline.
 ///
 /// A part that is still Held may yet start, unless the fence file is new and can't tell whether it did. It moves to the
-/// new agent's epoch: if the old agent's silence counted, the part could be freed while the new agent starts it.
+/// new agent's epoch: if the old agent's silence counted, the part could be freed while the new agent starts it. One
+/// that an earlier registration left to silence stays so: its agent may have declined it in vain, and does so only once.
 fn leave_to_silence(state: &mut State, ctx: &mut Ctx<'_>, token: Token, node: NodeId, fence_new: bool) {
     let Some(lease) = state.leases.get(&token) else { return };
     let Some(part) = lease.value.parts.iter().find(|part| part.node == node) else { return };
     if part.all_exited() {
         return;
     }
-    if part.state == PartState::Held && !fence_new {
+    let epoch = state.nodes.get(&node).map_or(0, |node| node.value.epoch);
+    let was_left = state.meta.level >= 2 && lease.value.verdict.is_some() && part.epoch + 1 < epoch;
+    if part.state == PartState::Held && !fence_new && !was_left {
         return report::advance_part(state, token, node, PartState::Held);
     }
     let text = format!("{} registered without the attempt", state.node_name(node));

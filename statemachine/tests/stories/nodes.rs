@@ -230,6 +230,22 @@ fn a_new_fence_file_loses_even_what_was_only_held() {
     assert_eq!(world.state.allocs.get(&node).unwrap().free_gpus, 0);
 }
 
+/// The agent has declined the part meanwhile, in vain, and does not do so again. In the new epoch it would never end.
+#[test]
+fn a_part_left_to_silence_stays_so_when_its_machine_registers_again() {
+    for (level, epoch) in [(1, 3), (2, 1)] {
+        let mut world = World::new();
+        world.level = level;
+        let (node, _) = world.register(machine("n1", 1, 1));
+        let id = world.submit(one_gpu());
+        let token = world.place(id, &[node]).unwrap();
+        world.register(RegisterNode { fence_new: true, ..machine("n1", 1, 1) });
+        assert_eq!(code(world.report(node, token, PartReport::Released)), Some(Code::TokenStale));
+        world.register(machine("n1", 1, 1));
+        assert_eq!(world.state.leases.get(&token).unwrap().value.parts[0].epoch, epoch, "level {level}");
+    }
+}
+
 #[test]
 fn a_silent_machine_without_a_pid_namespace_is_stuck_until_confirmed() {
     stuck_until_confirmed(KillStrength::Weak);
