@@ -321,6 +321,19 @@ impl World {
         true
     }
 
+    /// An operator ends processes without a shim of which the agent's directory, put back from a copy, has no record. Those
+    /// of which it has one are the agent's to end.
+    pub fn kill_unrecorded(&mut self, agent: usize) {
+        let SimMachine { strays, disk, .. } = &mut self.machines[agent];
+        let is_known = |token: &u64| disk.attempts.contains_key(token) || disk.fence.live.contains_key(token);
+        let unrecorded: Vec<Key> = strays.keys().copied().filter(|(token, _)| !is_known(token)).collect();
+        strays.retain(|key, ()| !unrecorded.contains(key));
+        for key in unrecorded {
+            self.sometimes.hit("an operator ended processes that no agent knew");
+            self.rank_gone(agent, key);
+        }
+    }
+
     /// Agent, shims and ranks are asked to end, all at once.
     pub fn shut_down(&mut self, agent: usize) {
         self.kill_agent(agent);

@@ -514,6 +514,7 @@ impl World {
     /// end is not known they look at the machine, and report it.
     pub fn operators_clean_up(&mut self) {
         let Some(leader) = self.raft.leader else { return };
+        (0..self.machines.len()).for_each(|agent| self.kill_unrecorded(agent));
         let state = &self.replicas[leader].state;
         let out = |node: &statemachine::record::Node| node.admin != statemachine::record::NodeAdmin::Ready;
         let mut commands: Vec<Command> = state
