@@ -15,13 +15,15 @@ use crate::ctx::Ctx;
 use crate::id::*;
 use crate::record::*;
 use crate::spec::{After, AfterKind, JobSpec};
-use crate::state::{Awaited, State};
+use crate::state::{Awaited, CalendarKind, State};
 use crate::transition::By;
 
 /// Parents of one job: the bits of `Job::unmet`.
 pub(super) const PARENTS: usize = 64;
 /// Dependencies that an update follows in its search for a circle.
 const SEARCHED: usize = 100_000;
+/// A wall clock that goes back by less only lengthens delays by as much, and is not worth a look at the whole calendar.
+const SET_BACK_MS: i64 = 1_000;
 
 /// The state of a parent as one of its children sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -140,8 +142,32 @@ fn started_wall_ms(state: &State, id: JobId) -> i64 {
     });
     match granted_ms {
         Some(real_ms) => now_ms.saturating_sub_unsigned(state.meta.real_ms().saturating_sub(real_ms)),
-        None => job.value.ended.as_ref().map_or(now_ms, |end| end.wall_ms),
+        None => job.value.ended.as_ref().map_or(now_ms, |end| end.wall_ms.min(now_ms)),
     }
+}
+
+/// If the wall clock was set back, no delay ends later than if it began now.
+pub(super) fn follow_clock(state: &mut State, salt: u64, before_wall_ms: i64) {
+    let now_ms = state.meta.wall_ms;
+    if before_wall_ms.saturating_sub(now_ms) < SET_BACK_MS {
+        return;
+    }
+    let stretched = state.index.calendar.iter().filter_map(|rule| {
+        let CalendarKind::Begin(id) = rule.what else { return None };
+        let job = &state.jobs.get(&id)?.value;
+        let longest_ms = job.spec.after().iter().filter_map(|after| after.kind.delay_ms()).max()?;
+        let end_ms = now_ms.saturating_add_unsigned(longest_ms);
+        let delayed_ms = job.rare.as_ref()?.delayed_wall_ms;
+        (delayed_ms != 0 && delayed_ms > end_ms).then_some((id, end_ms))
+    });
+    let stretched: Vec<(JobId, i64)> = stretched.collect();
+    let mut ctx = Ctx::new(state, salt, "", None);
+    for (id, end_ms) in stretched {
+        state.change_job(&mut ctx, id, |state, _| {
+            state.jobs.update(&id, |job| job.value.rare.get_or_insert_default().delayed_wall_ms = end_ms);
+        });
+    }
+    state.finish(ctx);
 }
 
 /// Tells the children of parents that have started or ended, at most `steps` of them. Returns the steps that are left.

@@ -108,8 +108,9 @@ impl State {
             return Err(TooNew { needs: entry.level });
         }
         self.raise_level(entry.level);
-        let before_ms = self.meta.clock_ms;
+        let (before_ms, before_wall_ms) = (self.meta.clock_ms, self.meta.wall_ms);
         self.meta.move_on(entry.clock_ms, entry.wall_ms);
+        dependents::follow_clock(self, entry.salt, before_wall_ms);
         clock::fire_timers(self, entry.salt);
         let outcomes = entry.cmds.iter().map(|cmd| self.run(cmd, entry.salt)).collect();
         clock::run_chores(self, entry.salt);

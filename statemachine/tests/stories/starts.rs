@@ -64,6 +64,37 @@ fn a_delay_counts_from_the_first_start() {
 }
 
 #[test]
+fn a_delay_behind_a_parent_that_ended_by_a_fast_clock_counts_from_now() {
+    let mut world = World::new();
+    world.register(machine("n1", 1, 8));
+    let parent = world.submit(one_gpu());
+    world.wall_ahead_ms = 3_600_000;
+    world.run(Command::Cancel { job: parent });
+    world.wall_ahead_ms = 0;
+    let child = world.submit(behind(&[(LATER, parent)]));
+    world.wait(59_999);
+    assert_eq!(waits(&world, child), "BEGIN");
+    world.wait(1);
+    assert_eq!(waits(&world, child), "");
+}
+
+#[test]
+fn a_delay_begins_anew_at_worst_if_the_clock_is_set_back() {
+    let mut world = World::new();
+    let (node, _) = world.register(machine("n1", 1, 8));
+    world.wall_ahead_ms = 3_600_000;
+    let parent = world.submit(one_gpu());
+    start(&mut world, parent, node);
+    let child = world.submit(behind(&[(LATER, parent)]));
+    world.wall_ahead_ms = 0;
+    world.wait(10_000);
+    world.wait(59_999);
+    assert_eq!(waits(&world, child), "BEGIN");
+    world.wait(1);
+    assert_eq!(waits(&world, child), "");
+}
+
+#[test]
 fn an_array_has_started_with_its_last_task_and_each_task_can_be_waited_for() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 8));
