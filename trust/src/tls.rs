@@ -87,12 +87,8 @@ impl Tls {
         Ok(Self { is_lenient, ..Self::new(authority.ca(), authority.former(), Some(own))? })
     }
 
-    #[expect(
-        deprecated,
-        reason = "ring has no post-quantum key exchange, see docs/decisions/0027-a-ca-of-the-clusters-own.md"
-    )]
     fn new(ca: Ca, former: Option<Ca>, own: Option<&Certificate>) -> Result<Self, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(provider());
         let removed = Removed::default();
         let verifier = Arc::new(Verifier { ca, former, provider: provider.clone(), removed: removed.clone() });
         let client = ClientConfig::builder_with_provider(provider.clone())
@@ -142,6 +138,22 @@ impl Tls {
             }
             Err(error) => Err(io::Error::new(error.kind(), format!("tls connect error: {}", told(&error)))),
         }
+    }
+}
+
+/// The first key exchange and cipher are as strong as the CA's key. The library's first ones, P-384 and SHA-384, make each connection
+/// take milliseconds longer.
+#[expect(
+    deprecated,
+    reason = "ring has no post-quantum key exchange, see docs/decisions/0027-a-ca-of-the-clusters-own.md"
+)]
+fn provider() -> CryptoProvider {
+    use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
+    use ring::kx_group::{SECP256R1, SECP384R1, X25519};
+    CryptoProvider {
+        cipher_suites: vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256],
+        kx_groups: vec![X25519, SECP256R1, SECP384R1],
+        ..ring::default_provider()
     }
 }
 
