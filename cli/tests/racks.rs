@@ -36,7 +36,7 @@ fn a_gang_is_kept_in_a_rack_and_its_ranks_go_along() {
     let why = cluster.json(&["why", &apart]);
     assert_eq!(why["code"], "GPUS_BUSY", "{why}");
     let reason = why["reason"].as_str().expect("a text");
-    assert!(reason.starts_with("needs 2 machines with 4 GPUs each in one rack; 1 machine has room now"), "{why}");
+    assert!(reason.starts_with("needs 2 machines with 4 GPUs each in one rack; 1 machine has the GPUs free"), "{why}");
     cluster.ares(&["show", &apart]).ok().shows(&["Topology", "rack:require"]);
     for job in [&single, &pair] {
         cluster.ares(&["cancel", job]).ok();

@@ -76,6 +76,8 @@ pub(crate) struct Cycle<'a> {
     /// Shapes that had no room, with their bar. Resources only shrink within a cycle, and a higher bar leaves less: so
     /// a shape also fails at this bar and at higher ones.
     pub failed: BTreeMap<Ask<'a>, (u64, Arc<Reason>)>,
+    /// What shapes lack whose tasks stand behind `firsts`. It is told, and decides nothing.
+    pub lacks: BTreeMap<Ask<'a>, Arc<Reason>>,
     pub planned: Planned,
     /// `planned` and what is kept from now on, for tasks that jobs make room for.
     pub promised: Planned,
@@ -201,6 +203,7 @@ impl<'a> Cycle<'a> {
             cache,
             seats: BTreeMap::new(),
             failed: BTreeMap::new(),
+            lacks: BTreeMap::new(),
             planned: Planned::default(),
             promised: Planned::default(),
             allowances: Allowances::default(),

@@ -135,6 +135,8 @@ pub(crate) struct Held {
     leases: Table<Token, Versioned<Lease>>,
     /// Sorted by token.
     on: BTreeMap<NodeId, Vec<(Token, Holding)>>,
+    /// The leases that have ended by the fault of a machine, and still drain.
+    lost: BTreeSet<Token>,
     /// `Meta::paused_ms` of the state.
     paused_ms: u64,
 }
@@ -156,7 +158,11 @@ impl Held {
                     }
                 }
             }
+            self.lost.remove(&token);
             let Some(lease) = state.leases.get(&token) else { continue };
+            if lease.value.verdict.as_ref().is_some_and(|verdict| verdict.kind.is_of_machine()) {
+                self.lost.insert(token);
+            }
             let end = due(state, &lease.value);
             let tenant = state.jobs.get(&lease.value.task.job).map(|job| job.value.tenant).unwrap_or_default();
             for part in lease.value.parts.iter().filter(|part| part.state != PartState::Released) {
@@ -174,6 +180,15 @@ impl Held {
     pub fn on(&self, id: NodeId) -> impl ExactSizeIterator<Item = &Holding> + Clone {
         let here = self.on.get(&id).map(Vec::as_slice).unwrap_or_default();
         here.iter().map(|(_, holding)| holding)
+    }
+
+    /// The leases of `on`, in the same order.
+    pub fn tokens_on(&self, id: NodeId) -> impl Iterator<Item = Token> {
+        self.on.get(&id).into_iter().flatten().map(|(token, _)| *token)
+    }
+
+    pub fn lost(&self) -> impl Iterator<Item = Token> {
+        self.lost.iter().copied()
     }
 }
 

@@ -11,7 +11,7 @@ use statemachine::command::PlacePart;
 use statemachine::fit;
 use statemachine::record::{Alloc, Node};
 use statemachine::spec::{JobSpec, Shape};
-use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId};
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use crate::choices::Choices;
 use crate::choose::Want;
@@ -35,6 +35,8 @@ pub(crate) struct Machines<'a> {
     pub(crate) unheard: &'a BTreeSet<NodeId>,
     /// Optimistic estimate: running jobs end at once, and new ones use `1 / HASTE` of their limits.
     pub(crate) hasty: bool,
+    /// Leases that count as ending at once, since the examined job may end them.
+    pub(crate) cleared: BTreeSet<Token>,
     left: BTreeMap<NodeId, Left>,
     /// Machines that lost something, in order. Each view of the machines remembers how far it has read.
     pub(crate) touched: Vec<NodeId>,
@@ -73,6 +75,7 @@ impl<'a> Machines<'a> {
             state,
             unheard,
             hasty: false,
+            cleared: BTreeSet::new(),
             left: BTreeMap::new(),
             touched: Vec::new(),
             held,
@@ -250,6 +253,10 @@ impl<'a> Machines<'a> {
         let mut holdings = holding::with_ends(leased.clone().chain(planned), now_ms);
         if self.hasty {
             holdings.iter_mut().take(leased.len()).for_each(|(end, _)| *end = now_ms.saturating_add(1));
+        } else if !self.cleared.is_empty() {
+            let cleared =
+                holdings.iter_mut().zip(self.held.tokens_on(id)).filter(|(_, token)| self.cleared.contains(token));
+            cleared.for_each(|((end, _), _)| *end = now_ms.saturating_add(1));
         }
         holdings
     }

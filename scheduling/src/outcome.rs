@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use statemachine::command::{self, Place, PlacePart};
 use statemachine::state::{Holders, Kin, Waiter};
-use statemachine::{JobId, State, TaskKey};
+use statemachine::{JobId, State, TaskKey, Token};
 
 use crate::holding::ENDLESS_MS;
 use crate::line::Memory;
@@ -34,6 +34,8 @@ pub struct Plan {
     pub planned_starts: Vec<PlannedStart>,
     /// The jobs for which room is kept within their tenant's guarantee.
     pub firsts: Vec<JobId>,
+    /// How many tasks are on their way back to the queue, after the fault of a machine. Time alone ends what is kept for them.
+    pub returning: usize,
     /// Which running jobs end for which tasks.
     pub preempts: Vec<command::Preempt>,
     /// Cluster time from which the next running job may be ended for a waiting task.
@@ -53,6 +55,8 @@ pub struct PlannedStart {
     /// Cluster time. From `ENDLESS_MS` on it is unknown: the task waits for jobs without a time limit.
     pub start_ms: u64,
     pub parts: Vec<PlacePart>,
+    /// The leases that are ended for it at that time. It starts once their grace is over.
+    pub victims: Vec<Token>,
 }
 
 impl PlannedStart {

@@ -293,6 +293,10 @@ impl<'a> Cycle<'a> {
             self.steps.saturating_add(steps),
         );
         self.plan.reasons = reasons;
+        for start in starts.values_mut().filter(|start| !start.victims.is_empty()) {
+            let grace_ms = self.freed_ms(&start.parts, &start.victims).saturating_sub(state.meta.clock_ms);
+            start.start_ms = start.start_ms.saturating_add(grace_ms);
+        }
         for (task, claim) in state.claims.iter() {
             if let Some(start) = starts.get_mut(task) {
                 start.start_ms = self.freed_ms(&claim.parts, &claim.victims);
@@ -300,7 +304,8 @@ impl<'a> Cycle<'a> {
         }
         for made in &self.plan.preempts {
             let (task, parts) = (made.task, made.parts.clone());
-            starts.insert(task, PlannedStart { task, start_ms: self.freed_ms(&parts, &made.victims), parts });
+            let start_ms = self.freed_ms(&parts, &made.victims);
+            starts.insert(task, PlannedStart { task, start_ms, parts, victims: Vec::new() });
         }
         (starts, !is_whole)
     }

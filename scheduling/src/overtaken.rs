@@ -23,15 +23,17 @@ impl Waiting<'_> {
     /// Names these jobs, the last to end first, and why each could go first. `last`: the holder that ends last.
     pub fn overtaken_by(&self, last: Option<JobId>) -> Vec<String> {
         let (state, job) = (self.state, self.job);
-        // One that has run before, or waited for a time or for others, was not passed.
-        let has_run = state.tasks.get(&self.task).is_some_and(|task| task.value.attempt > 0);
+        // One that waited for a time or for others was not passed, nor one while it ran.
+        let last_attempt = state.tasks.get(&self.task).and_then(|task| task.value.attempts.back());
+        let waits_since_ms = last_attempt.map_or(0, |attempt| attempt.ended_ms);
         let began_late = job.spec.begin_wall_ms() != 0 || !job.spec.after().is_empty();
-        if has_run || began_late || job.array().is_some() {
+        if began_late || job.array().is_some() {
             return Vec::new();
         }
         let later = |(token, lease): (Token, &Lease)| {
             let first = &state.jobs.get(&lease.task.job).filter(|first| first.value.seq > job.seq)?.value;
-            let took = last == Some(lease.task.job) || lease.parts.iter().any(|part| self.took(token, part.node));
+            let holds = || last == Some(lease.task.job) || lease.parts.iter().any(|part| self.took(token, part.node));
+            let took = lease.taken_ms() >= waits_since_ms && holds();
             let end_ms = told_end_ms(state, self.unheard, lease).unwrap_or(u64::MAX);
             took.then_some((Reverse(end_ms), lease.task.job, token, first))
         };

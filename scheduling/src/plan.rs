@@ -15,7 +15,9 @@
 //! before it begins, and a job that names it runs only there, in its time.
 //!
 //! A task without room may end running jobs (`preempt`), whatever starts are planned. What they free is kept for this
-//! task, which starts as soon as all of it is free.
+//! task, which starts as soon as all of it is free. If that is not enough yet, its planned start counts on them (`clearing`).
+//!
+//! What a task has left whose machine failed is kept until it is back in the queue (`returning`).
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -88,6 +90,7 @@ impl<'a> Cycle<'a> {
         let known = Known { capacity, could_run: &mut could_run, memory: limits.memory.clone() };
         let mut order = Order::knowing(state, from.clone(), known);
         self.serve_claims(&mut order);
+        self.keep_for_returning();
         // First the tasks for which an earlier cycle planned a start: those behind must not delay them.
         let mut again = from.planned.into_iter();
         let mut looked = 0usize;
@@ -159,12 +162,9 @@ impl<'a> Cycle<'a> {
         }
         let (_, end) = self.machines.length_of(spec);
         let until_ms = self.machines.room_until(spec);
-        if let Some(First { job: first, within_ms }) = self.first_before(job, shape) {
-            let in_ms = within_ms.saturating_sub(state.meta.clock_ms);
-            let needs = needs_of(state, shape, self.cache.fleet.allowed(shape));
-            let reason =
-                Reason::Reserved { needs, job: first, starts_in_ms: Some(in_ms), fits_ms: None, may_end: false };
-            self.plan.reasons.push((task, Arc::new(reason)));
+        if let Some(first) = self.first_before(job, shape) {
+            let reason = self.behind_first((spec, shape), first);
+            self.plan.reasons.push((task, reason));
             return None;
         }
         let bar = self.machines.bar(until_ms);
@@ -340,7 +340,7 @@ impl<'a> Cycle<'a> {
                     self.promised.add(state, tenant, &claim.parts);
                     let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
                     self.licenses.keep(&self.machines, (task.job, spec), (start_ms, false));
-                    self.plan.planned_starts.push(PlannedStart { task: *task, start_ms, parts });
+                    self.plan.planned_starts.push(PlannedStart { task: *task, start_ms, parts, victims: Vec::new() });
                 }
             }
         }
@@ -500,7 +500,10 @@ impl<'a> Cycle<'a> {
         is_planned: bool,
     ) -> Result<PlannedStart, Option<u64>> {
         let state = self.machines.state;
-        let Some(start) = self.find_start((task.job, job), shape, is_planned) else { return Err(None) };
+        let by_limits = self.find_start((task.job, job), shape, is_planned);
+        let by_ms = by_limits.as_ref().map_or(u64::MAX, |start| start.at_ms);
+        let sooner = is_planned.then(|| self.start_by_clearing((task, job), shape, by_ms)).flatten();
+        let Some((start, victims)) = sooner.or(by_limits.map(|start| (start, Vec::new()))) else { return Err(None) };
         if is_planned && !is_kept(state, job, &start) {
             return Err(Some(start.at_ms));
         }
@@ -510,11 +513,11 @@ impl<'a> Cycle<'a> {
             self.machines.keep(start.at_ms, until_ms, part.clone());
         }
         self.licenses.keep(&self.machines, (task.job, &job.spec), (start.at_ms, false));
-        Ok(PlannedStart { task, start_ms: start.at_ms, parts: start.parts })
+        Ok(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims })
     }
 
     /// The earliest time at which machines have room for the job, and these machines.
-    fn find_start(&mut self, (id, job): (JobId, &Job), shape: &Shape, is_planned: bool) -> Option<Start> {
+    pub(crate) fn find_start(&mut self, (id, job): (JobId, &Job), shape: &Shape, is_planned: bool) -> Option<Start> {
         let (state, spec) = (self.machines.state, &job.spec);
         let from_ms = self.licenses.free_from(&self.machines, spec, &mut self.steps)?;
         let from_ms = self.first_before(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));

@@ -115,6 +115,10 @@ impl Open {
         open
     }
 
+    pub(crate) fn leases(&self) -> &[Token] {
+        &self.all
+    }
+
     /// What is free once all that drains has gone, for a task without a claim.
     fn drained(&self, state: &State, node: NodeId, task: TaskKey) -> RefMut<'_, Option<Alloc>> {
         RefMut::map(self.drained.borrow_mut(), |drained| {
@@ -216,7 +220,7 @@ pub(crate) fn make_room(
 }
 
 /// The types to try, in the order of the shape.
-fn types_of(fleet: &Fleet, shape: &Shape) -> Vec<Option<GpuTypeId>> {
+pub(crate) fn types_of(fleet: &Fleet, shape: &Shape) -> Vec<Option<GpuTypeId>> {
     if shape.gpus_per_node() == 0 {
         return vec![None];
     }
@@ -227,7 +231,7 @@ fn types_of(fleet: &Fleet, shape: &Shape) -> Vec<Option<GpuTypeId>> {
     shape.gpu_types.iter().copied().filter(|wanted| registered.contains_key(wanted)).map(Some).collect()
 }
 
-fn asks(shape: &Shape, gpu_type: Option<GpuTypeId>) -> Amounts {
+pub(crate) fn asks(shape: &Shape, gpu_type: Option<GpuTypeId>) -> Amounts {
     Amounts { gpus: gpu_type.map(|gpu_type| (gpu_type, shape.gpus())).into_iter().collect(), ..Amounts::default() }
 }
 

@@ -20,6 +20,7 @@ use crate::machines::Machines;
 use crate::order::is_within_guarantee;
 use crate::outcome::PlannedStart;
 use crate::owed::is_owed;
+use crate::precedence::First;
 use crate::reason::Reason;
 use crate::seats::{Seats, has_enough};
 use crate::selection::needs_of;
@@ -78,6 +79,21 @@ impl<'a> Cycle<'a> {
             (Some(brief), Some(reason)) if reason.ends_with_time() => brief.busy.clone(),
             (_, reason) => Arc::new(reason.unwrap_or(Reason::Soon)),
         }
+    }
+
+    /// Why a job waits that stands behind its tenant's first one: for that one only if there is room.
+    pub(crate) fn behind_first(&mut self, (spec, shape): (&'a JobSpec, &'a Shape), first: First) -> Arc<Reason> {
+        let state = self.machines.state;
+        if self.brief.is_none() {
+            let look = || Arc::new(bottleneck(&self.machines, self.cache, shape));
+            let lack = self.lacks.entry(Ask::new(self.machines.inside(), shape)).or_insert_with(look).clone();
+            if *lack != Reason::Soon {
+                return self.cuts.told(state, spec, lack);
+            }
+        }
+        let needs = needs_of(state, shape, self.cache.fleet.allowed(shape));
+        let starts_in_ms = Some(first.within_ms.saturating_sub(state.meta.clock_ms));
+        Arc::new(Reason::Reserved { needs, job: first.job, starts_in_ms, fits_ms: None, may_end: false })
     }
 
     /// Why the machines of the job's reservation could never run it, if that has not begun.

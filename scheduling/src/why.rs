@@ -173,7 +173,9 @@ pub fn why_after(
         let turn =
             last.and_then(|last| turnabout(state, cache, known, (task, job), (&look, &earlier), (last, &holders)));
         assumes.extend(turn);
-        assumes.extend(ends_none(state, job, &holders));
+        assumes.extend(waiting.ends_none().filter(|_| holders.iter().any(|holder| !holder.waits)));
+        assumes.extend(waiting.ends_then());
+        assumes.extend(waiting.short_of_more(&reason));
     }
     assumes.extend(out_of_service((state, unheard), job, &reason, &changes));
     holders.truncate(HOLDERS);
@@ -569,15 +571,6 @@ fn sick(node: &Node, shape: &Shape) -> Option<String> {
 /// What brings GPUs with a fault back into service.
 pub fn gpus_back(node: &str) -> String {
     format!("a reboot brings such GPUs back, or ares node resume {node} --gpus once they are sound")
-}
-
-/// Says that no job ends for an urgent one, because none that runs may be ended by a higher priority.
-fn ends_none(state: &State, job: &Job, holders: &[Holder]) -> Option<String> {
-    let is_urgent = state.may_preempt(job) && state.preempts_by_class(job);
-    let may_end = |lease: &Lease| state.jobs.get(&lease.task.job).is_some_and(|job| state.is_preemptible(&job.value));
-    let is_held = holders.iter().any(|holder| !holder.waits);
-    let ends_none = is_urgent && is_held && !state.leases.iter().any(|(_, lease)| may_end(&lease.value));
-    ends_none.then(|| "no job ends for it, since none that runs has a priority with --preemptible".to_owned())
 }
 
 /// Names a silent machine on which room was made for the job.

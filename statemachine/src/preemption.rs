@@ -587,6 +587,6 @@ impl Claim {
 }
 
 /// The slots of the part's GPUs as a mask.
-pub(crate) fn mask_of(part: &PlacePart) -> u128 {
+pub fn mask_of(part: &PlacePart) -> u128 {
     part.gpu_order.iter().filter(|slot| **slot < 128).fold(0, |mask, slot| mask | 1 << slot)
 }

@@ -172,7 +172,7 @@ fn told(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1:
     let launch = last.as_ref().filter(|_| tries_again);
     let launch = launch.and_then(|last| Some((failed_launch(state, last)?, advice_after(last))));
     // Why the job was sent back to wait.
-    let sent_back = last.filter(|last| last.verdict == VerdictKind::Preempted);
+    let sent_back = last.filter(|last| last.verdict == VerdictKind::Preempted || last.verdict.is_of_machine());
     let sent_back = sent_back.map(|last| {
         let chosen = last.preemptor.map_or("", |_| "; of the jobs that may be ended, those that lose the least are");
         format!("attempt {} was ended: {}{chosen}", last.attempt, last.text)

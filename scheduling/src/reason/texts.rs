@@ -44,7 +44,7 @@ impl fmt::Display for Reason {
                 write!(f, "needs {needs}; {able}{of} could run it, {}", told_away(*able, &away))
             }
             Reason::GpusBusy { needs, ready, best, unhealthy, away } => {
-                write!(f, "needs {needs}; {}", ready_now(needs, *ready))?;
+                write!(f, "needs {needs}; {}", ready_now(needs, *ready, "the GPUs"))?;
                 write!(f, "{} {} free on {}", best_of(*ready), best.has, best.node)?;
                 if *unhealthy > 0 {
                     write!(f, "; {unhealthy} {} unhealthy", plural(*unhealthy, "GPU is", "GPUs are"))?;
@@ -52,17 +52,17 @@ impl fmt::Display for Reason {
                 write_away(f, *away)
             }
             Reason::DevicesBusy { needs, of, count, ready, best, away } => {
-                write!(f, "needs {}; {}", needs.and(&format!("{count} {of}")), ready_now(needs, *ready))?;
+                write!(f, "needs {}; {}", needs.and(&format!("{count} {of}")), ready_now(needs, *ready, "them"))?;
                 write!(f, "{} {} {of} free on {}", best_of(*ready), best.has, best.node)?;
                 write_away(f, *away)
             }
             Reason::CoresBusy { needs, ready, best, away } => {
-                write!(f, "needs {}; {}", needs.and(&needs.cores()), ready_now(needs, *ready))?;
+                write!(f, "needs {}; {}", needs.and(&needs.cores()), ready_now(needs, *ready, "the cores"))?;
                 write!(f, "{} {} cores free on {}", best_of(*ready), best.has, best.node)?;
                 write_away(f, *away)
             }
             Reason::MemBusy { needs, ready, best, away } => {
-                write!(f, "needs {}; {}", needs.and(&needs.memory()), ready_now(needs, *ready))?;
+                write!(f, "needs {}; {}", needs.and(&needs.memory()), ready_now(needs, *ready, "the memory"))?;
                 write!(f, "{} {} MiB free on {}", best_of(*ready), best.has, best.node)?;
                 write_away(f, *away)
             }
@@ -70,7 +70,12 @@ impl fmt::Display for Reason {
                 write!(f, "needs {needs}; the machines with room hold {limit} leases, the limit of a machine")
             }
             Reason::Bandwidth { needs, ready, best, wanted_mbps } => {
-                write!(f, "needs {needs} at {} or more; {}", gbps(*wanted_mbps), ready_now(needs, *ready))?;
+                write!(
+                    f,
+                    "needs {needs} at {} or more; {}",
+                    gbps(*wanted_mbps),
+                    ready_now(needs, *ready, "such GPUs")
+                )?;
                 write!(f, "{} {} among the free GPUs of {}", best_of(*ready), speed(best), best.node)
             }
             Reason::Topology { needs, rooms, more, away } => {
@@ -274,11 +279,12 @@ impl Needs {
 }
 
 /// How many machines have room, for a gang.
-fn ready_now(needs: &Needs, ready: u32) -> String {
+/// How many machines have enough of what a gang lacks. They may lack something else.
+fn ready_now(needs: &Needs, ready: u32, what: &str) -> String {
     if needs.machines == 1 || ready == 0 {
         String::new()
     } else {
-        format!("{ready} {} now, ", plural(ready, "machine has room", "machines have room"))
+        format!("{ready} {} {what} free, ", plural(ready, "machine has", "machines have"))
     }
 }
 

@@ -130,6 +130,83 @@ fn a_job_larger_than_its_tenants_guarantee_makes_room() {
     }
 }
 
+/// Five machines: of vision a long job and one of a minute, of nlp a gang and a job that borrows.
+fn with_a_borrower() -> (Groups, JobId, JobId) {
+    let mut groups = Groups::new(5, [16; 3]);
+    groups.submit("vision", gpus(8), 60);
+    let short = groups.submit("vision", gpus(4), 1);
+    groups.submit("nlp", whole(2), 60);
+    let borrower = groups.submit("nlp", gpus(8), 60);
+    (groups, short, borrower)
+}
+
+#[test]
+fn a_planned_start_counts_on_the_jobs_that_will_make_room() {
+    let (mut groups, short, borrower) = with_a_borrower();
+    let gang = groups.submit("speech", whole(2), 60);
+    let (why, now_ms) = (groups.why(gang), groups.site.state.meta.clock_ms);
+    assert!(matches!(why.latest, Start::At(at_ms) if at_ms < now_ms + 2 * MINUTE), "{why:#?}");
+    assert_eq!(why.latest, groups.outlook().start(TaskKey::only(gang)));
+    assert_eq!(why.holders.iter().map(|holder| holder.job).collect::<Vec<_>>(), [short]);
+    groups.tells(gang, &format!("job {borrower} will make room for it"));
+
+    let filler = groups.submit("vision", gpus(1), 50);
+    assert!(!groups.runs(filler));
+    groups.site.finish(groups.lease(short).unwrap());
+    groups.settle();
+    assert!(groups.runs(gang) && !groups.runs(borrower));
+}
+
+#[test]
+fn it_does_not_count_on_a_job_that_borrows_no_more_by_then() {
+    let mut groups = Groups::new(2, [8, 16, 0]);
+    groups.submit("vision", gpus(8), 1);
+    groups.submit("vision", gpus(8), 60);
+    let gang = groups.submit("speech", whole(2), 60);
+    let (why, now_ms) = (groups.why(gang), groups.site.state.meta.clock_ms);
+    assert!(matches!(why.latest, Start::At(at_ms) if at_ms > now_ms + 59 * MINUTE), "{why:#?}");
+}
+
+#[test]
+fn a_job_behind_its_tenants_first_one_is_not_told_that_free_gpus_are_kept_if_none_is_free() {
+    let mut groups = Groups::equal();
+    (0..2).for_each(|_| _ = groups.submit("vision", gpus(8), 60));
+    ["nlp", "speech"].into_iter().for_each(|tenant| _ = groups.submit(tenant, whole(2), 60));
+    groups.submit("speech", gpus(1), 0);
+    groups.submit("nlp", gpus(8), 60);
+    let behind = groups.submit("nlp", gpus(8), 60);
+    assert_eq!(groups.why(behind).reason.code(), "GPUS_BUSY");
+}
+
+#[test]
+fn a_job_of_one_core_that_keeps_a_gang_from_a_machine_is_named() {
+    let mut groups = Groups::new(3, [16; 3]);
+    let small = groups.submit("speech", on("n2", on_nodes(1).gpus(0)), 0);
+    groups.submit("nlp", whole(2), 60);
+    let gang = groups.submit("speech", whole(2), 60);
+    groups.tells(gang, "n2 has the GPUs free, but only");
+    groups.tells(gang, &format!("cores that it needs there, beside job {small}"));
+}
+
+#[test]
+fn a_job_that_made_room_is_told_of_later_ones_that_go_first() {
+    let mut groups = Groups::equal();
+    let gang = groups.submit("nlp", whole(5), 60);
+    groups.submit("vision", whole(2), 5);
+    let later = groups.submit("speech", whole(2), 480);
+    groups.tells(gang, &format!("job {later}, submitted later, went first: speech is within its guarantee"));
+}
+
+#[test]
+fn an_urgent_job_is_told_whose_guarantees_keep_the_preemptible_jobs() {
+    let mut groups = Groups::new(3, [8; 3]);
+    groups.site.urgent_and_low();
+    ["nlp", "speech"].into_iter().for_each(|tenant| _ = groups.site.submit_of("low", tenant, gpus(8)));
+    groups.submit("vision", gpus(8), 60);
+    let urgent = groups.site.submit_of("high", "vision", gpus(8));
+    groups.tells(urgent, "its priority ends no job: that would take nlp, speech below what is guaranteed");
+}
+
 #[test]
 fn below_level_2_it_does_not_and_that_is_told() {
     let mut groups = Groups::equal();

@@ -13,6 +13,7 @@ mod order;
 mod planned_starts;
 mod preemption;
 mod properties;
+mod returning;
 #[path = "../site/mod.rs"]
 mod site;
 mod small_sites;

@@ -101,7 +101,7 @@ fn a_gang_starts_whole_or_not_at_all() {
     assert_eq!(plan.reasons[0].0, TaskKey::only(gang));
     assert_eq!(
         plan.reasons[0].1.to_string(),
-        "needs 2 machines with 2 GPUs each; 1 machine has room now, best of the others has 1 free on n01"
+        "needs 2 machines with 2 GPUs each; 1 machine has the GPUs free, best of the others has 1 free on n01"
     );
 }
 

@@ -413,6 +413,13 @@ impl Site {
         });
     }
 
+    /// The attempt's first machine says that it has nothing of it any more, as after a reboot.
+    pub fn lose(&mut self, token: Token) {
+        let part = self.state.leases.get(&token).unwrap().value.parts[0].clone();
+        let item = ReportItem { token, what: PartReport::Released, began_ms: 0, consumed: Default::default() };
+        self.done(Command::Report(Report { node: part.node, epoch: part.epoch, items: vec![item] }));
+    }
+
     /// All its ranks run.
     pub fn started(&mut self, token: Token) {
         if self.state.leases.get(&token).unwrap().value.parts.len() > 1 {

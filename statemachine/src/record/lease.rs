@@ -169,6 +169,11 @@ pub enum VerdictKind {
 }
 
 impl VerdictKind {
+    /// A machine or one of its GPUs failed under the attempt.
+    pub fn is_of_machine(self) -> bool {
+        matches!(self, VerdictKind::Lost | VerdictKind::GpuFault)
+    }
+
     pub fn name(self) -> &'static str {
         match self {
             VerdictKind::Succeeded => "SUCCEEDED",

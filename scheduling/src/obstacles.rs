@@ -1,0 +1,86 @@
+//! What stands between a waiting job and GPUs that its user can see: free ones on a machine that lacks something else, and those
+//! of jobs that it might end.
+
+use std::collections::BTreeSet;
+
+use statemachine::fit::{self, NoFit};
+use statemachine::people::few;
+use statemachine::preemption::{Protection, Rights};
+use statemachine::record::{Alloc, Job, Node};
+use statemachine::{NodeId, Token};
+
+use crate::entitled::Waiting;
+use crate::preempt::asks;
+use crate::reason::Reason;
+
+/// Most machines that are named.
+const NAMED: usize = 3;
+
+impl Waiting<'_> {
+    /// Names the machines that have the GPUs free for a job that lacks GPUs, and too few cores or too little memory.
+    pub fn short_of_more(&self, reason: &Reason) -> Vec<String> {
+        let state = self.state;
+        if !matches!(reason, Reason::GpusBusy { ready: 1.., .. }) {
+            return Vec::new();
+        }
+        let short = |(id, node, alloc): (NodeId, &Node, &Alloc)| {
+            let free = fit::usable_gpus(node, alloc, &self.shape.gpu_types).count_ones();
+            if free < self.shape.gpus_per_node() || self.unheard.contains(&id) {
+                return None;
+            }
+            let lack = match fit::room_beside_gpus(node, alloc, self.shape).err()? {
+                NoFit::Cores { needs, free } => format!("{free} of the {needs} cores"),
+                NoFit::Memory { needs, free } => format!("{free} of the {needs} MiB of memory"),
+                _ => return None,
+            };
+            let holders = self.jobs_of(alloc.leases.iter().copied())?;
+            Some(format!("{} has the GPUs free, but only {lack} that it needs there, beside {holders}", node.name))
+        };
+        let machines = state.nodes.iter().filter_map(|(id, node)| Some((*id, &node.value, state.allocs.get(id)?)));
+        machines.filter_map(short).take(NAMED).collect()
+    }
+
+    /// Names the jobs that its planned start counts on ending.
+    pub fn ends_then(&self) -> Option<String> {
+        let victims = self.jobs_of(self.look.start.as_ref()?.victims.iter().copied())?;
+        Some(format!("{victims} will make room for it once its holders have ended"))
+    }
+
+    /// Says why its priority ends no job for an urgent one, if no preemptible job may be ended.
+    pub fn ends_none(&self) -> Option<String> {
+        let (state, job) = (self.state, self.job);
+        if !state.may_preempt(job) || !state.preempts_by_class(job) {
+            return None;
+        }
+        let running = state.leases.iter().filter_map(|(token, lease)| {
+            Some((*token, &state.jobs.get(&lease.value.task.job)?.value)).filter(|(_, job)| state.is_preemptible(job))
+        });
+        let running: Vec<(Token, &Job)> = running.collect();
+        if running.is_empty() {
+            return Some("no job ends for it, since none that runs has a priority with --preemptible".to_owned());
+        }
+        let rights = Rights::new(state, self.task, &asks(self.shape, None), &self.look.coming)?;
+        let mut tenants = BTreeSet::new();
+        for (token, other) in running.into_iter().filter(|(_, other)| other.spec.priority < job.spec.priority) {
+            if rights.against(token) != Err(Protection::Guarantee) {
+                return None;
+            }
+            tenants.insert(state.tenants.get(&other.tenant)?.name.as_str());
+        }
+        Some(match tenants.is_empty() {
+            true => "its priority ends no job: no preemptible one that runs has a lower one".to_owned(),
+            false => format!(
+                "its priority ends no job: that would take {} below what is guaranteed",
+                few(tenants.into_iter())
+            ),
+        })
+    }
+
+    /// "job 7", "jobs 7, 9"; `None` if there is none.
+    fn jobs_of(&self, leases: impl Iterator<Item = Token>) -> Option<String> {
+        let ids: Vec<String> =
+            leases.filter_map(|token| Some(self.state.leases.get(&token)?.value.task.job.to_string())).collect();
+        let word = if ids.len() == 1 { "job" } else { "jobs" };
+        (!ids.is_empty()).then(|| format!("{word} {}", few(ids.iter().map(String::as_str))))
+    }
+}

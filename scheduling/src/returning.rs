@@ -1,0 +1,73 @@
+//! Room for a task whose attempt ended by the fault of a machine. It is back in the queue only once its last rank has gone and
+//! its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours behind them. So
+//! these are kept until it is back; then the order decides.
+
+use statemachine::record::{Job, PartState};
+use statemachine::state::TimerKind;
+use statemachine::{NodeId, State, TaskKey};
+
+use crate::cycle::Cycle;
+use crate::holding::{Held, lease_end_ms};
+use crate::outcome::PlannedStart;
+use crate::preempt::types_of;
+
+/// Room is kept for a task that is back within this time, in ms.
+const BACK_WITHIN_MS: u64 = 600_000;
+/// The same for a backoff. It is longer only if many attempts in a row have failed, and then the next one may, too.
+const BACKOFF_MS: u64 = 10_000;
+/// Most timers that are looked at.
+const TIMERS: usize = 4_096;
+
+/// A task on its way back to the queue.
+struct Returning<'a> {
+    task: TaskKey,
+    job: &'a Job,
+    /// Cluster time at which it is back at the latest.
+    back_ms: u64,
+    /// The machines that it has left.
+    nodes: Vec<NodeId>,
+}
+
+fn returning<'a>(state: &'a State, held: &Held) -> Vec<Returning<'a>> {
+    let now_ms = state.meta.clock_ms;
+    let draining = held.lost().filter_map(|token| {
+        let lease = &state.leases.get(&token)?.value;
+        let left = lease.parts.iter().filter(|part| part.state == PartState::Released);
+        let back_ms = lease_end_ms(state, lease).filter(|end_ms| *end_ms <= now_ms.saturating_add(BACK_WITHIN_MS))?;
+        Some((lease.task, back_ms, left.map(|part| part.node).collect()))
+    });
+    let soon = state.index.timers.iter().take_while(|timer| timer.due_ms <= now_ms.saturating_add(BACKOFF_MS));
+    let backing_off = soon.take(TIMERS).filter_map(|timer| {
+        let TimerKind::Retry(task) = timer.what else { return None };
+        let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
+        Some((task, timer.due_ms, last.nodes.to_vec()))
+    });
+    let of = |(task, back_ms, nodes): (TaskKey, u64, Vec<NodeId>)| {
+        let job = state.jobs.get(&task.job).map(|job| &job.value).filter(|job| !state.is_barred(job))?;
+        Some(Returning { task, job, back_ms: back_ms.max(now_ms.saturating_add(1)), nodes })
+    };
+    draining.chain(backing_off).filter_map(of).collect()
+}
+
+impl Cycle<'_> {
+    /// Keeps a part for each such task on the machines that it has left, where these have room for one.
+    pub(crate) fn keep_for_returning(&mut self) {
+        for Returning { task, job, back_ms, nodes } in returning(self.machines.state, &self.cache.held) {
+            self.plan.returning += 1;
+            self.steps += nodes.len() as u64;
+            self.machines.look_for(&job.spec);
+            let shape = self.shape_of(&job.spec);
+            let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| back_ms.saturating_add(length));
+            let (types, bar) = (types_of(&self.cache.fleet, shape), self.machines.bar(until_ms));
+            let part = |id: NodeId| {
+                let (node, free) = self.machines.beside(id, bar).filter(|_| self.machines.takes_leases(id))?;
+                types.iter().find_map(|of| self.machines.part(&mut self.cache.choices, (id, node, &free), shape, *of))
+            };
+            let parts: Vec<_> = nodes.into_iter().filter_map(part).take(shape.nodes.into()).collect();
+            parts.iter().for_each(|part| self.machines.keep(back_ms, until_ms, part.clone()));
+            if !parts.is_empty() {
+                self.plan.planned_starts.push(PlannedStart { task, start_ms: back_ms, parts, victims: Vec::new() });
+            }
+        }
+    }
+}
