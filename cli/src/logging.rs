@@ -21,6 +21,9 @@ const WAITING: usize = 10_000;
 /// How long the program's end waits for the last lines.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
+/// The target of a replica's audit records. They are logged at every level, unless the filter names them.
+const AUDIT: &str = "audit";
+
 /// What is logged, for [`choose`].
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
@@ -39,10 +42,12 @@ fn parsed(filter: &str, daemon: bool) -> Targets {
         ("", level, _) => level,
         (filter, _, _) => filter,
     };
-    wanted.parse().unwrap_or_else(|error| {
+    let targets = wanted.parse().unwrap_or_else(|error| {
         eprintln!("ares: the log filter {wanted:?} is not understood ({error}); logging at info.");
         Targets::new().with_default(LevelFilter::INFO)
-    })
+    });
+    // A copy of the audit log outside the cluster is made of these lines.
+    if targets.iter().any(|(target, _)| target == AUDIT) { targets } else { targets.with_target(AUDIT, Level::INFO) }
 }
 
 /// Starts logging. The result is dropped at the program's end, and then waits for the last lines.
@@ -221,6 +226,13 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn audit_records_are_logged_unless_the_filter_names_them() {
+        let logs = |filter, target| parsed(filter, true).would_enable(target, &Level::INFO);
+        assert!(logs("warn", AUDIT) && logs("off", AUDIT) && logs("raft_node=debug", AUDIT));
+        assert!(!logs("warn", "raft_node") && !logs("info,audit=off", AUDIT));
     }
 
     #[test]
