@@ -78,7 +78,12 @@ fn held_by(holder: &v1::Holder, code: &str, now: i64) -> String {
         (false, end) => format!("ends by {}", at(end, now)),
     };
     let what = if parts.is_empty() { String::new() } else { format!(": {}", parts.join(" ")) };
-    format!("job {} ({}, {}){what}; {end}", holder.job_id, holder.name, holder.user)
+    // As `ares queue` lists it.
+    let id = match holder.array_job_id {
+        0 => holder.job_id.to_string(),
+        array => format!("{array}_{}", holder.array_index),
+    };
+    format!("job {id} ({}, {}){what}; {end}", holder.name, holder.user)
 }
 
 /// `between now and 14:10 (in 10 min)`.
@@ -149,5 +154,11 @@ mod tests {
         };
         let told = lines(&why).join("\n");
         assert_eq!(told.matches(&to_come(begin, now)).count(), 2, "{told}");
+    }
+
+    #[test]
+    fn a_task_of_an_array_is_named_as_the_queue_lists_it() {
+        let holder = v1::Holder { job_id: 27, array_job_id: 2, array_index: 24, ..Default::default() };
+        assert!(held_by(&holder, "GPUS_BUSY", 0).starts_with("job 2_24 ("));
     }
 }

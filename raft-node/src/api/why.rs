@@ -10,7 +10,7 @@ use scheduling::reason::{PULLING, Reason, advice_on};
 use scheduling::why::{Change, Holder, Why, why_after};
 use scheduling::{Outlook, Start};
 use statemachine::command::{Command, PlacePart, SubmitJob};
-use statemachine::record::{AttemptRow, Phase, StoredReply, VerdictKind};
+use statemachine::record::{AttemptRow, Job, Phase, StoredReply, VerdictKind};
 use statemachine::{Cmd, Entry, JobId, Outcome, Reply, State, TaskKey};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tonic::Status;
@@ -236,8 +236,11 @@ fn unix_ms(state: &State, at_ms: u64) -> i64 {
 fn holder(state: &State, holder: &Holder) -> v1::Holder {
     let job = state.jobs.get(&holder.job).map(|job| &job.value);
     let ends = job.is_some_and(|job| job.spec.length_ms().is_some()) || is_ending(state, holder.job);
+    let element = job.and_then(Job::element);
     v1::Holder {
         job_id: holder.job.0,
+        array_job_id: element.map_or(0, |element| element.array.0),
+        array_index: element.map_or(0, |element| element.index),
         name: job.map(|job| job.spec.name.to_string()).unwrap_or_default(),
         user: job.map(|job| state.user_name(job.user).to_owned()).unwrap_or_default(),
         node: state.node_name(holder.node).to_owned(),
