@@ -118,6 +118,7 @@ fn run_again(cluster: &Cluster) {
     let shown = cluster.json(&["show", &two]);
     assert_eq!((&shown["array"]["tasks"], &shown["limit_ms"]), (&2.into(), &7_200_000.into()), "{shown}");
     cluster.ares(&["wait", &two]).says(&["2 tasks: 2 failed"]);
+    beside_its_tasks(cluster, &sweep);
 
     let waits = held(cluster, "waits");
     cluster.ares(&["resubmit", &waits]).refused(5, &["has not ended: it is PENDING", "ares requeue"]);
@@ -125,6 +126,18 @@ fn run_again(cluster: &Cluster) {
     assert_eq!(cluster.json(&["show", &after])["after"][0]["job"].to_string(), waits);
     cluster.ares(&["cancel", &waits]).ok();
     cluster.ares(&["wait", &after]).ok();
+}
+
+/// History lists an array that failed beside those of its tasks that did.
+fn beside_its_tasks(cluster: &Cluster, sweep: &str) {
+    let (by_id, by_index) = (cluster.json(&["show", &format!("{sweep}_4")])["id"].to_string(), format!("{sweep}_4"));
+    for words in [[sweep, by_id.as_str()], [by_index.as_str(), sweep]] {
+        let again = cluster.ares(&[&["resubmit"][..], &words[..]].concat()).ok();
+        let again = again.says(&["only these are meant", &format!("runs task 4 of array {sweep} again")]);
+        cluster.ares(&["wait", again.out.trim_end()]).says(&["1 task: 1 failed"]);
+    }
+    let whole = cluster.ares(&["resubmit", sweep]).ok().says(&["with 5 tasks that succeeded", "runs tasks 0-7"]);
+    cluster.ares(&["wait", whole.out.trim_end()]).says(&["8 tasks"]);
 }
 
 fn another_place(cluster: &Cluster) {

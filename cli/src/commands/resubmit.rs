@@ -3,6 +3,7 @@
 
 mod order;
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use proto::{Client, v1};
@@ -19,6 +20,7 @@ use crate::output::{self, Format};
 use crate::selectors::{Found, Target, Tasks, Word};
 use crate::texts::again::Ended;
 use crate::values::{size_mib, with_unit_ms};
+use crate::words::counted;
 use order::{New, Parent};
 
 #[derive(Debug, clap::Args)]
@@ -29,7 +31,7 @@ EXAMPLES:
   ares resubmit --failed 17                 # of array 17 the tasks that failed
   ares resubmit --failed 17 --mem 64GiB     # the same with more memory for each process
   ares resubmit 17_3 17_8-9                 # tasks 3, 8 and 9 of array 17
-  ares resubmit $(ares history --me --since 1d -t failed -o name)")]
+  ares resubmit --failed $(ares history --me --since 1d -t failed -o name)")]
 pub struct Args {
     /// 17; of array 17 also 17_5, 17_50-99 and 17_1,5,7-9; your jobs 40-60; last for your newest
     #[arg(value_name = "JOB")]
@@ -53,6 +55,19 @@ pub struct Args {
 pub struct Old {
     id: u64,
     tasks: Vec<v1::IndexRange>,
+}
+
+/// What one word of the command line stands for.
+struct Named {
+    old: Old,
+    /// The tasks among it that succeeded, if it names a whole array.
+    succeeded: u32,
+}
+
+impl Named {
+    fn alone(old: Old) -> Self {
+        Self { old, succeeded: 0 }
+    }
 }
 
 /// What the new jobs have in place of the old ones' values.
@@ -82,12 +97,26 @@ pub fn run(args: Args, global: Global) -> Outcome {
             let reported = failure.report();
             code = if code == ExitCode::SUCCESS { reported } else { code };
         };
+        let (mut named, mut in_part) = (Vec::new(), BTreeSet::new());
         for target in found.targets {
-            match old(&client, target, &outcomes).await {
-                Ok(Some(old)) => add(&mut olds, old),
-                Ok(None) => {}
+            match old(&client, target, &outcomes, &mut in_part).await {
+                Ok(old) => named.extend(old),
                 Err(failure) => note(failure),
             }
+        }
+        for Named { old, succeeded } in named {
+            let (id, tasks) = (old.id, counted(succeeded, "task"));
+            if succeeded > 0 && in_part.contains(&id) {
+                // Lists of jobs have an array beside its tasks.
+                eprintln!("Array {id} is named beside tasks of its own: only these are meant, not the whole array.");
+                continue;
+            }
+            if succeeded > 0 {
+                eprintln!(
+                    "Array {id} is run again whole, with {tasks} that succeeded: --failed takes only what did not."
+                );
+            }
+            add(&mut olds, old);
         }
         let (mut left, mut news) = (Vec::new(), Vec::new());
         for old in &olds {
@@ -138,25 +167,34 @@ fn add(olds: &mut Vec<Old>, old: Old) {
     }
 }
 
-/// `None` if nothing of it ended in one of these ways. Without any, all that has ended is meant.
-async fn old(client: &Client, target: Target, outcomes: &[&str]) -> Result<Option<Old>, Failure> {
+/// `None` if nothing of it ended in one of these ways. Without any, all that has ended is meant. `in_part` gets the
+/// array of which the target is some tasks.
+async fn old(
+    client: &Client,
+    target: Target,
+    outcomes: &[&str],
+    in_part: &mut BTreeSet<u64>,
+) -> Result<Option<Named>, Failure> {
     let job = match target {
-        Target::Tasks(some) => return tasks(client, some, outcomes).await,
+        Target::Tasks(some) => return tasks(client, some, outcomes, in_part).await,
         Target::Job(job) => job,
     };
     if let (Some(array), Some(index)) = (job.array(), job.index()) {
         let ranges = vec![v1::IndexRange { first: index, last: index }];
-        return tasks(client, Tasks { array, ranges }, outcomes).await;
+        return tasks(client, Tasks { array, ranges }, outcomes, in_part).await;
     }
     let job_id = job.number();
     let request = v1::GetJobRequest { job_id, read: read_mode(false) };
     let found = client.get_job(request).await.map_err(|error| known(error, job_id))?;
-    if found.array.is_some() {
+    if let Some(progress) = found.array {
         if found.result.is_none() {
             eprintln!("Array {job} goes on: tasks that end from now on are not among these.");
         }
-        return Ok(unless_empty(job_id, tasks_that_ended(client, job_id, &or_all(outcomes)).await?));
+        let old = unless_empty(job_id, tasks_that_ended(client, job_id, &or_all(outcomes)).await?);
+        let succeeded = if outcomes.is_empty() { progress.succeeded } else { 0 };
+        return Ok(old.map(|old| Named { old, succeeded }));
     }
+    in_part.extend(Some(found.array_job_id).filter(|array| *array != 0));
     let Some(result) = &found.result else {
         return Err(Failure::new(CONFLICT, format!("job {job} has not ended: it is {}", found.state))
             .advise(format!("ares requeue {job} sends it back to the queue, ares submit starts another one")));
@@ -165,13 +203,19 @@ async fn old(client: &Client, target: Target, outcomes: &[&str]) -> Result<Optio
     let ranges = vec![v1::IndexRange { first: found.array_index, last: found.array_index }];
     Ok(match found.array_job_id {
         _ if !is_meant => None,
-        0 => Some(Old { id: job_id, tasks: Vec::new() }),
-        array => Some(Old { id: array, tasks: ranges }),
+        0 => Some(Named::alone(Old { id: job_id, tasks: Vec::new() })),
+        array => Some(Named::alone(Old { id: array, tasks: ranges })),
     })
 }
 
-async fn tasks(client: &Client, named: Tasks, outcomes: &[&str]) -> Result<Option<Old>, Failure> {
+async fn tasks(
+    client: &Client,
+    named: Tasks,
+    outcomes: &[&str],
+    in_part: &mut BTreeSet<u64>,
+) -> Result<Option<Named>, Failure> {
     let id = named.array.number();
+    in_part.insert(id);
     let ended = tasks_that_ended(client, id, &or_all(outcomes)).await?;
     let found = common(&named.of_array(client).await?, &ended);
     if found.is_empty() && outcomes.is_empty() {
@@ -179,7 +223,7 @@ async fn tasks(client: &Client, named: Tasks, outcomes: &[&str]) -> Result<Optio
             Failure::new(CONFLICT, format!("{named} has not ended")).advise(format!("ares show {id} says more"))
         );
     }
-    Ok(unless_empty(id, found))
+    Ok(unless_empty(id, found).map(Named::alone))
 }
 
 fn unless_empty(id: u64, tasks: Vec<v1::IndexRange>) -> Option<Old> {
