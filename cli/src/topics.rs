@@ -79,7 +79,7 @@ Variables that a job finds:
                         which job and attempt this is, and the token to pass along with each write
   ARES_NODE, ARES_NODES, ARES_GPUS, ARES_LIMIT_MS, ARES_KILL_GRACE_MS
                         the machine, how many machines and GPUs the attempt has, and its bounds (0: none)
-  ARES_RESTORE_FROM     the newest checkpoint of an earlier attempt, if one was recorded: ares checkpoint done
+  ARES_RESTORE_FROM     the newest checkpoint of an earlier attempt, or of the job that was resubmitted: ares checkpoint done
   SLURM_JOB_ID and others of Slurm
                         with --compat slurm, and in jobs of sbatch, srun and salloc
   ARES_SERVER, ARES_CLUSTER, ARES_CA

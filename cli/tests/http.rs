@@ -170,7 +170,7 @@ fn a_sweep_is_read_chosen_and_run_again() {
 
     let again = format!("/v1/jobs/{sweep}/resubmit");
     let once = |status| {
-        let (body, key) = (r#"{"failed": true, "limit_ms": 60000}"#, "Idempotency-Key: again\r\n");
+        let (body, key) = (r#"{"failed": true, "limit_ms": 60000, "afresh": true}"#, "Idempotency-Key: again\r\n");
         serde_json::from_str::<Value>(&ask_with(&cluster, &format!("POST {again}"), key, body, status)).expect("JSON")
     };
     let new = once(201);

@@ -12,6 +12,7 @@ fn many_jobs_are_handled_by_few_commands() {
     another_place(&cluster);
     waited_for(&cluster);
     what_has_ended(&cluster);
+    from_checkpoints(&cluster);
 }
 
 fn held(cluster: &Cluster, name: &str) -> String {
@@ -138,6 +139,34 @@ fn beside_its_tasks(cluster: &Cluster, sweep: &str) {
     }
     let whole = cluster.ares(&["resubmit", sweep]).ok().says(&["with 5 tasks that succeeded", "runs tasks 0-7"]);
     cluster.ares(&["wait", whole.out.trim_end()]).says(&["8 tasks"]);
+}
+
+/// What did not succeed leaves its checkpoint to the job that runs it again.
+fn from_checkpoints(cluster: &Cluster) {
+    let script = format!(
+        "echo \"from ${{ARES_RESTORE_FROM:-nothing}}$ARES_RESTORE_LIST\"; \
+         [ -n \"$ARES_RESTORE_FROM\" ] || '{}' checkpoint done step-$ARES_TASK_INDEX >/dev/null 2>&1; [ $ARES_TASK_INDEX = 3 ]",
+        env!("CARGO_BIN_EXE_ares")
+    );
+    let ended = |job: String| {
+        cluster.ares(&["wait", &job]).code(1);
+        job
+    };
+    let again = |words: &[&str], told: &[&str]| {
+        ended(cluster.ares(&[&["resubmit"], words].concat()).ok().says(told).out.trim_end().to_owned())
+    };
+    let from = |job: &str| cluster.ares(&["logs", job]).ok().out;
+    let first = ended(cluster.submit(&["--retries", "0"], &script));
+    let second = again(&[&first], &["goes on from its checkpoint, with step-0 in ARES_RESTORE_FROM; --afresh"]);
+    let third = again(&[&second], &["step-0"]);
+    let afresh = again(&["--afresh", &third], &[]);
+    assert_eq!([from(&second), from(&third), from(&afresh)], ["from step-0\n", "from step-0\n", "from nothing\n"]);
+
+    let sweep = ended(cluster.submit(&["--retries", "0", "--array", "2-3,7"], &script));
+    let all = again(&[&sweep], &["2 tasks go on from their checkpoints, such as task 2 with step-2"]);
+    let tasks = [2, 3, 7].map(|index| from(&format!("{all}_{index}")));
+    assert_eq!(tasks, ["from step-2\n", "from nothing\n", "from step-7\n"]);
+    again(&[&format!("{all}_7")], &["Task 7 goes on from its checkpoint, with step-7"]);
 }
 
 fn another_place(cluster: &Cluster) {

@@ -16,6 +16,7 @@ pub mod names;
 mod nodes;
 mod permit;
 pub mod reason;
+pub mod restore;
 pub mod retry;
 pub mod rpc;
 mod secret;

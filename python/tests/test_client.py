@@ -100,7 +100,7 @@ def test_a_sweep_is_updated_found_and_run_again(cluster: Cluster) -> None:
     assert found(since=timedelta(hours=1)) == found(state=["SUCCEEDED", "FAILED"]) == [0, 1, 2]
     assert found(state="FAILED", whole=True, mine=True) == [0]
     assert job.resubmit(cancelled=True) == job.resubmit(failed=True, indexes=[0]) == []
-    (again,) = job.resubmit(failed=True, time_limit="3h")
+    (again,) = job.resubmit(failed=True, time_limit="3h", afresh=True)
     assert (again.task(1).item(), again.wait(SOON)["limit_ms"], again.ended_tasks()) == ({"lr": 0.01}, 10_800_000, [1])
 
 

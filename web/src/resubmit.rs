@@ -33,6 +33,7 @@ struct Again {
     limit_ms: Option<u64>,
     mem_mib_per_rank: Option<u64>,
     after: Vec<After>,
+    afresh: bool,
 }
 
 impl Again {
@@ -116,6 +117,7 @@ pub(crate) async fn resubmit(asked: &Asked) -> Result<Response<Body>, Problem> {
             limit_ms: again.limit_ms,
             mem_mib_per_rank: again.mem_mib_per_rank,
             after: again.after.iter().map(v1::After::from).collect(),
+            afresh: again.afresh,
         };
         let call = |calls: Calls| {
             let request = request.clone();

@@ -25,9 +25,10 @@ use order::{New, Parent};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-The new job asks for the same and has the same variables. Jobs that are run again together wait for each other as the old ones did, and for no other job.
+The new job asks for the same and has the same variables. What did not succeed goes on from its newest checkpoint, if it recorded one. Jobs that are run again together wait for each other as the old ones did, and for no other job.
 
 EXAMPLES:
+  ares resubmit 16 --time-limit 8h          # job 16 with more time, from its checkpoint
   ares resubmit --failed 17                 # of array 17 the tasks that failed
   ares resubmit --failed 17 --mem 64GiB     # the same with more memory for each process
   ares resubmit 17_3 17_8-9                 # tasks 3, 8 and 9 of array 17
@@ -48,6 +49,9 @@ pub struct Args {
     /// Other memory for each process, such as 16GiB
     #[arg(long, value_name = "SIZE")]
     mem: Option<String>,
+    /// Start from the beginning, not from the checkpoint that the old job recorded
+    #[arg(long)]
+    afresh: bool,
 }
 
 /// A job that has ended, and of an array the tasks to run again.
@@ -75,6 +79,7 @@ impl Named {
 struct Changes {
     limit_ms: Option<u64>,
     mem_mib_per_rank: Option<u64>,
+    afresh: bool,
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
@@ -83,7 +88,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         text => with_unit_ms("--time-limit", text),
     });
     let mem_mib_per_rank = args.mem.as_deref().map(|text| size_mib("--mem", text)).transpose()?;
-    let changes = Changes { limit_ms: limit_ms.transpose()?, mem_mib_per_rank };
+    let changes = Changes { limit_ms: limit_ms.transpose()?, mem_mib_per_rank, afresh: args.afresh };
     let asked = [(args.failed, Ended::Failed), (args.cancelled, Ended::Cancelled)];
     let outcomes: Vec<&str> =
         asked.into_iter().filter(|(is_asked, _)| *is_asked).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
@@ -277,7 +282,7 @@ async fn submit(
     changes: Changes,
     format: Format,
 ) -> Result<Vec<New>, Failure> {
-    let (job_id, Changes { limit_ms, mem_mib_per_rank }) = (old.id, changes);
+    let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh }) = (old.id, changes);
     let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(RANGES).collect();
     if parts.is_empty() {
         parts.push(&[]);
@@ -293,10 +298,12 @@ async fn submit(
             limit_ms,
             mem_mib_per_rank,
             after: after.to_vec(),
+            afresh,
         };
         let reply = client.resubmit_job(request).await.map_err(refused)?;
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", told(reply.job_id, job_id, ranges));
+        goes_on(&reply, !ranges.is_empty()).iter().for_each(|told| eprintln!("{told}"));
         if !after.is_empty() {
             eprintln!("It keeps its order, with --after {}.", order::typed(after));
         }
@@ -314,6 +321,18 @@ fn told(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
         [one] if one.first == one.last => format!("Array {new} runs task {} of array {old} again.", one.first),
         some => format!("Array {new} runs tasks {} of array {old} again.", indexes(some)),
     }
+}
+
+/// Tells of the checkpoints that the new job was given.
+fn goes_on(reply: &v1::SubmitJobReply, is_array: bool) -> Option<String> {
+    let (index, path) = reply.checkpoints.iter().min()?;
+    let path = output::visible(path);
+    let what = match reply.checkpoints.len() {
+        _ if !is_array => format!("It goes on from its checkpoint, with {path}"),
+        1 => format!("Task {index} goes on from its checkpoint, with {path}"),
+        count => format!("{count} tasks go on from their checkpoints, such as task {index} with {path}"),
+    };
+    Some(format!("{what} in ARES_RESTORE_FROM; --afresh starts from the beginning."))
 }
 
 #[cfg(test)]

@@ -205,7 +205,7 @@ pub fn without(job: &v1::Job) -> Option<String> {
     let v1::Body { env, container_env, .. } = job.spec.as_ref()?.body.as_ref()?;
     let id = job.id;
     let all = env.keys().chain(container_env.keys()).map(String::as_str);
-    let mut names: Vec<&str> = all.filter(|name| !is_activated(name)).collect();
+    let mut names: Vec<&str> = all.filter(|name| !is_activated(name) && *name != proto::restore::VARIABLE).collect();
     names.sort_unstable();
     let more = names.len().saturating_sub(SHOWN);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use proto::v1;
+use proto::{restore, v1};
 
 use super::{attached, item, rocm, slurm};
 use crate::shim::contain::ATTEMPT_DIR;
@@ -19,8 +19,8 @@ const OF_THE_USER: [&str; 5] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"];
 /// Always inherited from the agent.
 pub const OF_THE_MACHINE: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
 
-/// The newest checkpoint of an earlier attempt, as `ares checkpoint done` named it. Without one, the job's own value
-/// stays.
+/// The newest checkpoint of an earlier attempt, as `ares checkpoint done` named it, or of the job that this one runs
+/// again. Without one, the job's own value stays.
 const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
 
 /// Variables that each rank gets, whatever the job sets. A task of an array also has ARES_ARRAY_JOB_ID, and on a machine
@@ -102,6 +102,8 @@ pub fn of_rank(
     if !machine.pass.is_empty() {
         env.entry("ARES_TOKEN_FILE".to_owned()).or_insert_with(|| machine.pass.to_owned());
     }
+    let inherited = env.remove(restore::VARIABLE).and_then(|list| restore::read(&list).remove(&lease.task_index));
+    env.extend(inherited.map(|path| (RESTORE_FROM.to_owned(), path)));
     if !lease.restore_from.is_empty() {
         env.insert(RESTORE_FROM.to_owned(), lease.restore_from.clone());
     }
@@ -464,6 +466,16 @@ mod tests {
             assert_eq!(env[name], value, "{name}");
         }
         assert!(["LANG", "LD_LIBRARY_PATH", "SHELL", "TMPDIR"].iter().all(|name| !env.contains_key(*name)));
+    }
+
+    #[test]
+    fn a_task_goes_on_from_the_checkpoint_of_the_old_one_until_it_has_its_own() {
+        let body = body(&[(restore::VARIABLE, r#"{"3":"/old"}"#)]);
+        for (task_index, own, wanted) in [(3, "", Some("/old")), (3, "/new", Some("/new")), (4, "", None)] {
+            let lease = v1::DesiredLease { task_index, restore_from: own.into(), ..lease() };
+            let env: BTreeMap<_, _> = of_rank(&bare(), &lease, &body, 0, 0).into_iter().collect();
+            assert_eq!((env.get(RESTORE_FROM).map(String::as_str), env.get(restore::VARIABLE)), (wanted, None));
+        }
     }
 
     #[test]

@@ -186,16 +186,19 @@ class Job:
         time_limit: str | float | timedelta | None = None,
         mem: str | None = None,
         after: Iterable[Mapping[str, str | int]] = (),
+        afresh: bool = False,
         key: str | None = None,
     ) -> list[Job]:
         """Runs it again as a new job; of an array the tasks that have ended, or those of them in `indexes`.
 
         `failed` and `cancelled` choose what ended so. Returns the new jobs: none if nothing is chosen, and an array
-        for each 64 ranges of indexes.
+        for each 64 ranges of indexes. What did not succeed goes on from its newest checkpoint, unless `afresh` is set.
         """
         body = _options.fields(
             {"failed": failed, "cancelled": cancelled, "time_limit": time_limit, "mem": mem, "after": list(after)}
         )
+        if afresh:
+            body["afresh"] = True
         if indexes is not None:
             body["indexes"] = [(index, index) for index in indexes]
             if not body["indexes"]:

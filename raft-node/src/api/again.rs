@@ -1,8 +1,11 @@
 //! Runs a job once more, or some tasks of an array: as a new job that has the old one's description and variables, and
 //! names it. The variables may be secrets, so only the job's own user can do that.
 
+mod checkpoints;
+
 use std::future::ready;
 
+use proto::restore::{self, Checkpoints};
 use proto::{error, reason, v1};
 use statemachine::command::SubmitJob;
 use statemachine::record::{Body, Job, TaskOutcome};
@@ -16,8 +19,12 @@ use super::{Api, spec, words};
 const RANGES: usize = 100_000;
 
 impl Api {
-    /// The submission of an old job of this user.
-    pub(super) async fn again(&self, request: &v1::ResubmitJobRequest, user: &str) -> Result<SubmitJob, Status> {
+    /// The submission of an old job of this user, and the checkpoints that it goes on from.
+    pub(super) async fn again(
+        &self,
+        request: &v1::ResubmitJobRequest,
+        user: &str,
+    ) -> Result<(SubmitJob, Checkpoints), Status> {
         // Another replica may not know the job yet.
         self.context()?;
         let level = self.replica.level();
@@ -42,7 +49,17 @@ impl Api {
             let what = format!("job {id} had a terminal: ares run --pty starts it again");
             return Err(error::refusal(reason::CONFLICT, what));
         }
-        submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, level)
+        let inherited = body.env.remove(restore::VARIABLE).map(|list| restore::read(&list)).unwrap_or_default();
+        let mut submit = submission(spec::shown(&state, &job, Some(&body)), &job, (id, body), request, level)?;
+        if request.afresh {
+            return Ok((submit, Checkpoints::new()));
+        }
+        let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
+        let found = self.checkpoints(state, checkpoints::Old { id, job, indexes, inherited }).await?;
+        if !found.is_empty() {
+            submit.body.env.insert(restore::VARIABLE.to_owned(), checkpoints::listed(&found)?);
+        }
+        Ok((submit, found))
     }
 
     /// A job with its command and variables, from memory or history.

@@ -64,8 +64,9 @@ impl v1::jobs_server::Jobs for Api {
         let (person, request) = requests::opened(request);
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person.as_ref(), &request.user)?;
-        let submit = self.again(&request, &user).await?;
-        self.submit(person.as_ref(), submissions::command(id, user, submit)).await.map(Response::new)
+        let (submit, checkpoints) = self.again(&request, &user).await?;
+        let reply = self.submit(person.as_ref(), submissions::command(id, user, submit)).await?;
+        Ok(Response::new(v1::SubmitJobReply { checkpoints: checkpoints.into_iter().collect(), ..reply }))
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::CancelJobReply>, Status> {

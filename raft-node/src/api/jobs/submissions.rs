@@ -69,6 +69,7 @@ impl Api {
                 revision: committed.revision,
                 hopeless: self.hopeless.why(&self.replica, job),
                 sends_mail: self.board.mailer.is_some(),
+                ..Default::default()
             }),
             other => Err(Status::internal(format!("a submission was answered with {other:?}"))),
         }
