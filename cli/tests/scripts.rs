@@ -19,6 +19,16 @@ fn files_describe_jobs_and_take_their_output() {
     sweeps(&cluster, &here);
     outputs(&cluster, &here);
     names(&cluster, &here);
+    finds_ares(&cluster);
+}
+
+/// The agent was started by its whole path.
+fn finds_ares(cluster: &Cluster) {
+    let run = |command: &[&str]| cluster.ares(&[&["run", "-e", "PATH=/usr/bin:/bin", "--"], command].concat()).ok();
+    run(&["ares", "--version"]).shows(&["ares "]);
+    let path = run(&["sh", "-c", "ares show $ARES_JOB_ID >/dev/null && echo \"$PATH\""]).out;
+    let last = path.trim_end().strip_prefix("/usr/bin:/bin:").expect("the job's own directories go first");
+    assert_eq!(fs::read_dir(last).expect("it is there").count(), 1, "{path}");
 }
 
 fn write(here: &Path, name: &str, text: &str) {

@@ -260,7 +260,8 @@ fn found(program: &str, path: &OsStr) -> Option<PathBuf> {
 /// The hint about a program that this machine has in a place of its own, where others may have none.
 pub fn away(body: &v1::Body, path: &OsStr) -> Option<String> {
     let is_named = |program: &&String| travelling(body).is_none() && !program.contains(['/', ' ', '=']);
-    let program = body.argv.first().filter(is_named)?;
+    // Each agent gives its jobs its own program.
+    let program = body.argv.first().filter(is_named).filter(|program| *program != "ares")?;
     let found = found(program, path)?;
     let dir = found.parent()?;
     let comes_along = ["PATH", "ARES_PATH_PREPEND"].iter().filter_map(|name| body.env.get(*name));

@@ -6,10 +6,11 @@
 //! `rocm` those of AMD's GPUs.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use proto::{restore, v1};
 
-use super::{attached, item, rocm, slurm};
+use super::{attached, item, program, rocm, slurm};
 use crate::shim::contain::ATTEMPT_DIR;
 use crate::shim::record::User;
 
@@ -61,6 +62,8 @@ pub struct PartContext<'a> {
     pub ca: &'a str,
     /// The attempt's directory on this machine.
     pub attempt_dir: &'a str,
+    /// The directory with a link to `ares`.
+    pub program_dir: &'a Path,
     /// The file with its pass; empty if it has none.
     pub pass: &'a str,
     /// GPU UUIDs as [`in_order`] returns them.
@@ -88,6 +91,9 @@ pub fn of_rank(
     if let Some(image) = machine.image {
         let container = image.iter().chain(&body.container_env);
         env.extend(container.map(|(name, value)| (name.clone(), value.clone())));
+    }
+    if let Some(path) = env.get_mut("PATH").filter(|_| machine.image.is_none()) {
+        program::append(path, machine.program_dir);
     }
     // Python buffers its output in blocks unless it writes to a terminal, and a user could not follow the log.
     env.entry("PYTHONUNBUFFERED".to_owned()).or_insert_with(|| "1".to_owned());
@@ -300,6 +306,7 @@ mod tests {
             cluster: "",
             ca: "",
             attempt_dir: "/d",
+            program_dir: Path::new(""),
             pass: "",
             gpus: &["GPU-z", "GPU-b", "GPU-a"].map(str::to_owned),
             rocr: &BTreeMap::new(),
@@ -435,6 +442,7 @@ mod tests {
             cluster: "",
             ca: "",
             attempt_dir: "/d",
+            program_dir: Path::new(""),
             pass: "",
             gpus: &[],
             rocr: &NONE,
@@ -451,7 +459,8 @@ mod tests {
         };
         let image = pairs(&[("PATH", "/opt/bin"), ("LR", "image"), ("SEED", "image"), ("RANK", "image")]);
         let inherited = |name: &str| Some(format!("agent's {name}"));
-        let machine = PartContext { image: Some(&image), inherited: &inherited, ..bare() };
+        let machine =
+            PartContext { image: Some(&image), program_dir: Path::new("/d/bin"), inherited: &inherited, ..bare() };
         let container_env = pairs(&[("SEED", "container")]).into_iter().collect();
         let body = v1::JobBody { container_env, ..body(&[("LR", "job"), ("DATA", "job")]) };
         let env: BTreeMap<_, _> = of_rank(&machine, &lease(), &body, 0, 0).into_iter().collect();

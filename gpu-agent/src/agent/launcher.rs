@@ -37,7 +37,7 @@ use super::input::Inputs;
 use super::part::Rank;
 use super::ports::Ports;
 use super::shims::{LOOK_AGAIN, SWEEP, Shims};
-use super::{Error, attached, neighbours, unseen};
+use super::{Error, attached, neighbours, program, unseen};
 use crate::shim::control::Control;
 use crate::shim::inside::DEVICES;
 use crate::shim::record::{self, Containment, Inside, Mount, Outcome, Spec, User, Warning};
@@ -380,6 +380,7 @@ impl Launcher {
             cluster: &setup.cluster,
             ca: &setup.ca.map(|ca| ca.to_string()).unwrap_or_default(),
             attempt_dir: &attempt_dir,
+            program_dir: &program::dir_beside(self.attempts.root()),
             pass,
             gpus: &gpus,
             rocr: &setup.rocr,

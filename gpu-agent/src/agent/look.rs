@@ -19,6 +19,7 @@ use super::bystander::{Answer, barrier, become_user};
 use super::containers::calls::call;
 use super::missing::{Lack, missing};
 use super::mounts::point_of;
+use super::program::dir_beside;
 use crate::shim::record::User;
 use crate::shim::{LOOK, place};
 
@@ -84,7 +85,7 @@ impl Question {
             let why = format!("{} can't enter {} on {}, above its own directory", whose.0, closed.display(), self.node);
             return Ok(Err(Lack { what: format!("directory {}", self.attempts.display()), why }));
         }
-        Ok(match missing(&body, whose) {
+        Ok(match missing(&body, whose, &dir_beside(&self.attempts)) {
             Some(lack) => Err(lack),
             None => Ok(point_of(Path::new(&body.cwd))),
         })

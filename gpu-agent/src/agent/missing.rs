@@ -31,15 +31,16 @@ pub fn directory(body: &v1::JobBody) -> String {
     }
 }
 
-/// The first thing that is missing. `whose`: how texts call the job's user, and this machine's name.
-pub fn missing(body: &v1::JobBody, whose: (&str, &str)) -> Option<Lack> {
+/// The first thing that is missing. `whose`: how texts call the job's user, and this machine's name. `program_dir` ends
+/// the job's PATH.
+pub fn missing(body: &v1::JobBody, whose: (&str, &str), program_dir: &Path) -> Option<Lack> {
     let node = whose.1;
     let mounts = || body.mounts.iter().map(|mount| &mount.source).find(|source| fs::metadata(source).is_err());
     let source = || {
         let source = mounts()?;
         Some(Lack { what: format!("directory {source}"), why: format!("there is no {source} on {node}") })
     };
-    let own = || if body.image.is_empty() { of_path(body, node) } else { None };
+    let own = || if body.image.is_empty() { of_path(body, node, program_dir) } else { None };
     of_directory(body, whose).or_else(source).or_else(own)
 }
 
@@ -67,11 +68,12 @@ fn is_read_only(dir: &File) -> bool {
 }
 
 /// The environment and the program.
-fn of_path(body: &v1::JobBody, node: &str) -> Option<Lack> {
+fn of_path(body: &v1::JobBody, node: &str, program_dir: &Path) -> Option<Lack> {
     let mut env: BTreeMap<String, String> =
         body.env.iter().map(|(name, value)| (name.clone(), value.clone())).collect();
     let path = env.entry("PATH".to_owned());
-    path.or_insert_with(|| std::env::var("PATH").unwrap_or_else(|_| environment::PATH.to_owned()));
+    let path = path.or_insert_with(|| std::env::var("PATH").unwrap_or_else(|_| environment::PATH.to_owned()));
+    super::program::append(path, program_dir);
     if let Some(name) = place::settle(&mut env) {
         let why = format!("the environment {name} is not on {node}");
         return Some(Lack { what: format!("environment {name}"), why });
@@ -116,7 +118,7 @@ mod tests {
     use super::*;
 
     fn what(body: &v1::JobBody) -> Option<String> {
-        missing(body, ("ann", "gpu1")).map(|lack| lack.what)
+        missing(body, ("ann", "gpu1"), Path::new("")).map(|lack| lack.what)
     }
 
     fn runs(program: &str) -> v1::JobBody {
@@ -163,7 +165,7 @@ mod tests {
         let image = |body| v1::JobBody { image: "pytorch".into(), ..body };
         assert_eq!(what(&image(v1::JobBody { cwd: "/workspace/x".into(), ..runs("no-such-program") })), None);
         let mounts = vec![v1::Mount { source: "/no/data".into(), ..Default::default() }];
-        let lack = missing(&image(v1::JobBody { mounts, ..runs("sh") }), ("ann", "gpu1")).unwrap();
+        let lack = missing(&image(v1::JobBody { mounts, ..runs("sh") }), ("ann", "gpu1"), Path::new("")).unwrap();
         assert_eq!((lack.what.as_str(), lack.why.as_str()), ("directory /no/data", "there is no /no/data on gpu1"));
     }
 }

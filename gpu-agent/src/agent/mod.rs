@@ -45,6 +45,7 @@ pub mod neighbours;
 pub mod pages;
 pub mod part;
 pub mod ports;
+mod program;
 pub mod readers;
 pub mod reconcile;
 mod remarks;

@@ -351,7 +351,7 @@ async fn what_an_agent_keeps_is_for_its_user_alone() {
             let meta = entry.metadata().unwrap();
             if meta.is_dir() && meta.mode() & 0o044 == 0 && meta.mode() & 0o011 != 0 {
                 dirs.push(entry.path());
-            } else if meta.mode() & 0o077 != 0 && entry.file_name() != "spare" {
+            } else if meta.mode() & 0o077 != 0 && !meta.is_symlink() && entry.file_name() != "spare" {
                 open.push((entry.path(), format!("{:o}", meta.mode())));
             }
         }

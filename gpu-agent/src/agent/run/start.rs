@@ -52,7 +52,7 @@ use crate::agent::shims::Shims;
 use crate::agent::turnover::Turnover;
 use crate::agent::undying::Undying;
 use crate::agent::writer::{self, Writer};
-use crate::agent::{Error, Options, environment, inventory, rights, service, unseen};
+use crate::agent::{Error, Options, environment, inventory, program, rights, service, unseen};
 use crate::clock;
 use crate::discovery::GpuBackend;
 use crate::shim::record::Containment;
@@ -103,6 +103,9 @@ impl Agent {
         let inputs = Inputs::new(attempts.clone(), CLIENT_COMES);
         let named = (&*machine.name, tls.is_some());
         let needs = Needs::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), &options.shim);
+        if let Err(error) = program::link(&program::dir_beside(attempts.root())) {
+            tracing::warn!(%error, "no link to this program was made: jobs find ares only if their PATH has it");
+        }
         let access = Access::to(attempts.root(), &machine.accounts);
         let meter = Meter::new(attempts.clone());
         let logs = (inputs.clone(), attempts.clone(), needs.clone(), meter.clone());

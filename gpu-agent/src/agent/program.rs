@@ -1,0 +1,68 @@
+//! Jobs call `ares`, as in `ares checkpoint done`, wherever the agent's program was started from. The agent has a directory with
+//! only a link to its program, which ends their PATH: it hides no other program, and shows none that lies beside the agent's.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+
+const DIR: &str = "bin";
+const NAME: &str = "ares";
+
+/// That directory, by the directory of all attempts.
+pub fn dir_beside(attempts: &Path) -> PathBuf {
+    attempts.with_file_name(DIR)
+}
+
+/// Makes the directory with a link to this program. Jobs that run meanwhile never miss the link.
+pub fn link(dir: &Path) -> io::Result<()> {
+    let program = std::env::current_exe()?;
+    // After an upgrade the new program is there, and Linux marks the old one's path.
+    let upgraded = program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
+    let (program, link, new) = (upgraded.unwrap_or(program), dir.join(NAME), dir.join(".new"));
+    if fs::read_link(&link).is_ok_and(|target| target == program) {
+        return Ok(());
+    }
+    fs::create_dir_all(dir)?;
+    fs::set_permissions(dir, Permissions::from_mode(0o711))?;
+    let _ = fs::remove_file(&new);
+    symlink(program, &new)?;
+    fs::rename(new, link)
+}
+
+/// Puts the directory at the end of a value of PATH, if it can stand there.
+pub fn append(path: &mut String, dir: &Path) {
+    let Some(dir) = dir.to_str().filter(|dir| dir.starts_with('/') && !dir.contains(':')) else { return };
+    if !path.split(':').any(|known| known == dir) {
+        // An empty part would be the current directory.
+        path.push_str(if path.is_empty() { "" } else { ":" });
+        path.push_str(dir);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_directory_ends_the_path_once() {
+        for (before, dir, wanted) in [
+            ("/bin", "/d/bin", "/bin:/d/bin"),
+            ("/d/bin:/bin", "/d/bin", "/d/bin:/bin"),
+            ("", "/d/bin", "/d/bin"),
+            ("/bin", "/a:b/bin", "/bin"),
+        ] {
+            let mut path = before.to_owned();
+            append(&mut path, Path::new(dir));
+            assert_eq!(path, wanted);
+        }
+    }
+
+    #[test]
+    fn the_link_of_an_earlier_agent_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        symlink("/gone/ares", dir.path().join(NAME)).unwrap();
+        link(dir.path()).unwrap();
+        assert_eq!(fs::read_link(dir.path().join(NAME)).unwrap(), std::env::current_exe().unwrap());
+    }
+}
