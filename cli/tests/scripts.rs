@@ -120,6 +120,11 @@ fn sweeps(cluster: &Cluster, here: &Path) {
     assert_eq!(cluster.ares(&["show", &sweep, "--items"]).ok().out, "--lr 0.1\n--lr 'a b'\n");
     cluster.ares(&["show", &format!("{sweep}_0")]).ok().shows(&["Item       --lr 0.1\n"]);
 
+    let lost = ["submit", "--dry-run", "--each-line", "params.txt", "--", "sh", "-c", "python3 -V"];
+    in_dir(cluster, here, &lost, &[]).says(&["The command reads neither \"$@\" nor ARES_TASK_ITEM"]);
+    let braces = in_dir(cluster, here, &["submit", "--dry-run", "--each-line", "params.txt", "--", "echo", "{}"], &[]);
+    assert!(braces.err.contains("leave it out") && !braces.err.contains("INDEX"), "{braces:?}");
+
     write(here, "params.json", "[{\"lr\": 1e-4, \"amp\": true}, \"a b\"]");
     let options = ["--from-json", "params.json", "--array", "0", "--", "sh", "-c", "echo \"$ARES_TASK_ITEM $*\"", "x"];
     let part = submitted(cluster, here, &options);

@@ -1,6 +1,7 @@
 //! Mistakes in a job's command that show before it is submitted, and what to write instead.
 
 mod batch;
+mod items;
 mod lacking;
 mod literal;
 pub mod slips;
@@ -57,15 +58,18 @@ fn of_machines(spec: &v1::JobSpec) -> Option<&v1::Body> {
 
 /// What is told of a command whatever files are around it.
 fn in_an_image(body: &v1::Body) -> Vec<String> {
-    match body.argv.first().zip(slips::travelling(body)) {
+    let file = body.argv.first().map(String::as_str).zip(slips::travelling(body));
+    let of_items = items::told(body, file, &|_| None);
+    match file {
         Some((name, text)) => {
-            let mut told = slurm::told(body, Some((name.as_str(), text)));
+            let mut told = slurm::told(body, file);
+            told.extend(of_items);
             let late = starts::late_trap(name, text, body.warning);
             told.extend(late.filter(|_| slurm::is_of_a_shell(body, name, text)));
             told.extend(literal::beside_script(&body.argv));
             told
         }
-        None => slips::idle(body).into_iter().collect(),
+        None => slips::idle(body).into_iter().chain(of_items).collect(),
     }
 }
 

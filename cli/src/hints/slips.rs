@@ -9,7 +9,7 @@ use gpu_agent::agent::environment::{OF_RANKS, OURS};
 use gpu_agent::shim::command::{first_line, is_of_the_shell};
 use proto::v1;
 
-use super::{batch, lacking, literal, slurm, starts};
+use super::{batch, items, lacking, literal, slurm, starts};
 use crate::exit::Failure;
 use crate::script;
 use crate::words::quoted;
@@ -90,7 +90,8 @@ pub fn told(body: &v1::Body, place: &Place) -> Result<Vec<String>, Failure> {
     let file = script(body, here).and_then(|name| Some((name, beginning(name, here)?)));
     let file = file.as_ref().map(|(name, text)| (*name, text.as_str()));
     told.extend(of_file(body, file, place));
-    let is_array = names_array(place.options);
+    // The tasks of a sweep differ by their words.
+    let is_array = names_array(place.options) && !items::has_some(body);
     let alike = || {
         let (name, text) = file.filter(|(name, text)| is_array && !slurm::is_of_a_shell(body, name, text))?;
         literal::alike(&body.argv, name, text)
@@ -117,6 +118,7 @@ pub fn travelling(body: &v1::Body) -> Option<&str> {
 fn of_file(body: &v1::Body, file: Option<(&str, &str)>, place: &Place) -> Vec<String> {
     let mut told = slurm::told(body, file);
     told.extend(of_scripts(body, file, place));
+    told.extend(items::told(body, file, &|name| beginning(name, place.here)));
     told.extend(emptied(place.options));
     told.extend(joined(place.options));
     told.extend(overridden(place.options, body.no_rank_variables, names_array(place.options)));
