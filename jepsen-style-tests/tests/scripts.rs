@@ -80,6 +80,26 @@ impl Drop for Scripts {
     }
 }
 
+#[test]
+fn down_names_the_process_that_podman_keeps_and_leaves_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let at = |name: &str| dir.path().join(name);
+    for name in ["cluster", "libpod/tmp"] {
+        std::fs::create_dir_all(at(name)).expect("a directory");
+    }
+    std::fs::write(at("cluster/.ares-cluster"), "").expect("a file");
+    std::os::unix::fs::symlink("/bin/sh", at("podman")).expect("a link");
+    let mut pause = Command::new(at("podman")).stdin(std::process::Stdio::piped()).spawn().expect("it starts");
+    std::fs::write(at("libpod/tmp/pause.pid"), pause.id().to_string()).expect("a file");
+    let mut down = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../cluster-scripts/down"));
+    let output = down.env("ARES_DIR", at("cluster")).env("XDG_RUNTIME_DIR", dir.path()).output().expect("it starts");
+    let has_stayed = pause.try_wait().expect("its status").is_none();
+    // This closes its input.
+    pause.wait().expect("it ends");
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(has_stayed && output.status.success() && said.contains(&format!("Process {} stays", pause.id())), "{said}");
+}
+
 fn links_can_be_cut() -> Result<(), String> {
     if !rustix::process::geteuid().is_root() {
         return Err("links can be cut by root alone".to_owned());
