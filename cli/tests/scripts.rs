@@ -20,6 +20,23 @@ fn files_describe_jobs_and_take_their_output() {
     outputs(&cluster, &here);
     names(&cluster, &here);
     finds_ares(&cluster);
+    written_for_slurm(&cluster, &here);
+}
+
+fn written_for_slurm(cluster: &Cluster, here: &Path) {
+    write(here, "folds.sh", "#!/bin/sh\n#SBATCH --array=0-1\necho $SLURM_ARRAY_TASK_ID\n");
+    in_dir(cluster, here, &["submit", "folds.sh"], &[]).refused(2, &["would be empty in each task", "--compat slurm"]);
+    let folds = submitted(cluster, here, &["--compat", "slurm", "folds.sh"]);
+    cluster.ares(&["wait", &folds]).ok();
+
+    write(here, "steps.sh", "#!/bin/sh\nsrun echo stepped\n");
+    let links = here.join("links").display().to_string();
+    cluster.ares(&["slurm-links", &links]).ok();
+    let path = format!("{links}:/usr/bin:/bin");
+    let with_links = |args: &[&str]| in_dir(cluster, here, args, &[("PATH", &path)]);
+    with_links(&["submit", "--dry-run", "steps.sh"]).says(&["add --export PATH"]);
+    let ran = with_links(&["run", "--export", "PATH", "steps.sh"]).ok().shows(&["stepped"]);
+    assert!(!ran.err.contains("calls srun"), "{ran:?}");
 }
 
 /// The agent was started by its whole path.

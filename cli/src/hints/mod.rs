@@ -25,6 +25,7 @@ const OF_THE_SESSION: [&str; 7] =
 
 /// Warnings about the command before it is submitted; an error if it fails on every machine.
 pub fn told(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
+    spec.body.iter().filter(|_| spec.array.is_some()).try_for_each(slurm::check_index)?;
     let Some(body) = of_machines(spec) else { return Ok(spec.body.as_ref().map(in_an_image).unwrap_or_default()) };
     let mut options: Vec<String> = std::env::args().take_while(|word| word != "--").collect();
     // What stands behind a script is its own.

@@ -116,7 +116,12 @@ pub fn travelling(body: &v1::Body) -> Option<&str> {
 
 /// What shows in the job's script and in the options before it. `file` as in `of_scripts`.
 fn of_file(body: &v1::Body, file: Option<(&str, &str)>, place: &Place) -> Vec<String> {
-    let mut told = slurm::told(body, file);
+    let link_dir = |program: &str| {
+        let path = found(program, place.path)?;
+        let is_ours = path.canonicalize().ok()? == std::env::current_exe().ok()?;
+        path.parent().filter(|_| is_ours).map(Path::to_owned)
+    };
+    let mut told = slurm::told_with_links(body, file, &link_dir);
     told.extend(of_scripts(body, file, place));
     told.extend(items::told(body, file, &|name| beginning(name, place.here)));
     told.extend(emptied(place.options));

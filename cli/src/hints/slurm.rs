@@ -2,9 +2,12 @@
 //! no job of Ares.
 
 use std::collections::{BTreeMap, HashSet};
+use std::path::PathBuf;
 
 use proto::v1;
 
+use crate::exit::Failure;
+use crate::lines;
 use crate::script::{self, code, is_part, is_shell};
 
 /// Slurm's variables, and the variables of Ares that replace them.
@@ -51,6 +54,15 @@ const PROGRAMS: [(&str, &str); 8] = [
 
 /// The hints about a job's command; `file`: the name and text of its script, if that is a file here.
 pub fn told(body: &v1::Body, file: Option<(&str, &str)>) -> Vec<String> {
+    told_with_links(body, file, &|_| None)
+}
+
+/// The same. `link_dir`: the directory in which the user's shell finds a program as a link to `ares`.
+pub fn told_with_links(
+    body: &v1::Body,
+    file: Option<(&str, &str)>,
+    link_dir: &dyn Fn(&str) -> Option<PathBuf>,
+) -> Vec<String> {
     if body.attached.as_ref().is_some_and(|attached| attached.slurm) {
         return Vec::new();
     }
@@ -61,8 +73,30 @@ pub fn told(body: &v1::Body, file: Option<(&str, &str)>) -> Vec<String> {
         script::plain(&body.argv).flat_map(script::variables).filter(|name| ours(name).is_some()).collect();
     let of_command = variables("The command", &command, body, &literal);
     let programs = PROGRAMS.iter().filter(|(theirs, _)| called.iter().any(|program| program == theirs));
-    let programs = programs.map(|(theirs, instead)| format!("The job calls {theirs}, which is Slurm's: {instead}."));
+    let programs = programs.filter_map(|(theirs, instead)| {
+        let Some(dir) = link_dir(theirs) else {
+            return Some(format!("The job calls {theirs}, which is Slurm's: {instead}."));
+        };
+        let has_it = body.env.get("PATH").is_some_and(|path| std::env::split_paths(path).any(|known| known == dir));
+        (!has_it).then(|| {
+            format!("The job calls {theirs}, and gets the machine's PATH, not yours with {}: add --export PATH, or submit it with sbatch.", dir.display())
+        })
+    });
     of_file.into_iter().chain(of_command).chain(programs).collect()
+}
+
+/// Refuses an array whose script was written for Slurm and lacks its task's index here: all tasks would do the same work.
+pub fn check_index(body: &v1::Body) -> Result<(), Failure> {
+    const INDEX: &str = "SLURM_ARRAY_TASK_ID";
+    let Some(attached) = body.attached.as_ref().filter(|attached| !attached.slurm) else { return Ok(()) };
+    let code: Vec<&str> = attached.script.lines().map(code).collect();
+    let has_ours = body.env.contains_key(INDEX) || code.iter().any(|line| line.contains("ARES_TASK_"));
+    if has_ours || lines::has_some(&attached.script) != Some("#SBATCH") || !read(&code).contains_key(INDEX) {
+        return Ok(());
+    }
+    let name = body.argv.first().map_or("the script", String::as_str);
+    Err(Failure::usage(format!("{name} reads {INDEX}, which would be empty in each task: nothing was submitted"))
+        .advise("--compat slurm sets it, as sbatch does; or write ARES_TASK_INDEX in its place"))
 }
 
 /// The variable of Ares that has the value of this one of Slurm.
@@ -170,6 +204,17 @@ mod tests {
         let attached = Some(v1::Attached { slurm: true, ..Default::default() });
         let body = v1::Body { argv: vec!["srun".into()], attached, ..Default::default() };
         assert!(super::told(&body, None).is_empty(), "it asks for them");
+    }
+
+    #[test]
+    fn a_link_to_ares_needs_the_users_path() {
+        let told = |path: &str| {
+            let env = [("PATH".to_owned(), path.to_owned())].into();
+            let body = v1::Body { argv: vec!["srun".into()], env, ..Default::default() };
+            told_with_links(&body, None, &|_| Some("/h/slurm".into())).join(" ")
+        };
+        assert!(told("/bin").contains("not yours with /h/slurm: add --export PATH"));
+        assert_eq!(told("/h/slurm:/bin"), "");
     }
 
     #[test]
