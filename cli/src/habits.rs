@@ -82,6 +82,9 @@ fn of_option(theirs: &str, args: &[OsString], of_a_job: bool) -> Option<Failure>
         return Some(failure);
     }
     let no_option = Failure::usage(format!("there is no option {theirs}"));
+    if let Some(ours) = on_each_machine(theirs, args).filter(|_| of_a_job) {
+        return Some(no_option.advise(ours));
+    }
     // `ares run` has its own -q, which is not an error.
     let changes_limit = is_verb(args, "update") && option(theirs) == option("--time");
     if let Some(ours) = option(theirs).filter(|_| of_a_job || changes_limit) {
@@ -411,16 +414,35 @@ fn verb(theirs: &str) -> Option<&'static str> {
     })
 }
 
+/// The number that an option before the job's command has, or ends with: `-N 2`, `-N2`, `--gres=gpu:2`.
+fn number_of(names: &[&str], args: &[OsString]) -> Option<u32> {
+    let words: Vec<&str> = args.iter().map_while(|arg| arg.to_str()).take_while(|arg| *arg != "--").collect();
+    words.iter().enumerate().find_map(|(at, word)| {
+        let short = word.split_at_checked(2).filter(|(name, value)| *name != "--" && !value.is_empty());
+        let apart = (*word, words.get(at + 1).copied().unwrap_or_default());
+        let (name, value) = word.split_once('=').or(short).unwrap_or(apart);
+        value.rsplit(':').next().filter(|_| names.contains(&name))?.parse().ok()
+    })
+}
+
+/// Advice for `-n 4` and `--gres gpu:2` in a job of several machines.
+fn on_each_machine(theirs: &str, args: &[OsString]) -> Option<String> {
+    let nodes = number_of(&["--nodes", "-N"], args).filter(|nodes| *nodes > 1)?;
+    let number = number_of(&[theirs], args);
+    Some(match (theirs, number) {
+        ("--gres", Some(gpus)) => format!("did you mean --gpus-per-node {gpus}?"),
+        ("--gres", None) => "did you mean --gpus-per-node?".to_owned(),
+        ("--ntasks" | "-n", Some(all)) if all.is_multiple_of(nodes) => {
+            format!("did you mean --ranks-per-node {}? That makes {all} on {nodes} machines", all / nodes)
+        }
+        ("--ntasks" | "-n", _) => format!("--ranks-per-node N starts N processes on each of the {nodes} machines"),
+        _ => return None,
+    })
+}
+
 /// `--gpus 8 --nodes 2`: the valid options for the same request.
 fn machines(args: &[OsString]) -> Option<Failure> {
-    let value = |names: &[&str]| {
-        let words: Vec<&str> = args.iter().map_while(|arg| arg.to_str()).take_while(|arg| *arg != "--").collect();
-        words.iter().enumerate().find_map(|(at, word)| {
-            let (name, value) = word.split_once('=').unwrap_or((word, words.get(at + 1).copied().unwrap_or_default()));
-            names.contains(&name).then(|| value.parse::<u32>().ok())?
-        })
-    };
-    let (gpus, nodes) = (value(&["--gpus"])?, value(&["--nodes", "-N"])?);
+    let (gpus, nodes) = (number_of(&["--gpus"], args)?, number_of(&["--nodes", "-N"], args)?);
     let whole = gpus.checked_rem(nodes)? == 0;
     let advice = match whole {
         true => format!("write --nodes {nodes} --gpus-per-node {}", gpus / nodes),
@@ -445,6 +467,9 @@ mod tests {
             ("attach --job 17", "Did you mean ares attach 17?"),
             ("submit --wrap x", "Write the command behind --"),
             ("submit -n 4 -- x", "--ranks-per-node"),
+            ("run -N 2 -n 4 -- x", "Did you mean --ranks-per-node 2? That makes 4 on 2 machines"),
+            ("run -N2 --ntasks=3 -- x", "N processes on each of the 2 machines"),
+            ("run -N 2 --gres=gpu:2 -- x", "Did you mean --gpus-per-node 2?"),
             ("submit -o x.out -- x", "ares logs JOB prints it"),
             ("submit --gpus=8 --nodes 2 -- x", "Write --nodes 2 --gpus-per-node 4"),
             ("submit --gpus 9 -N 2 -- x", "no equal parts on 2"),

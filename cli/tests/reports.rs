@@ -111,6 +111,12 @@ fn run_a_known_load(cluster: &Cluster) {
     let of_lab = |cluster: &Cluster| cluster.json(&["report", "usage", "--tenant", "lab"])["total"].clone();
     let least_ms = 2_000.0 * running.elapsed().as_secs_f64();
     assert!(number(&of_lab(cluster)["held_gpu_ms"]) >= 0.99 * least_ms, "a job counts while it runs");
+    let of_user = |user: &str| {
+        let mut command = cluster.command(&["report", "usage", "--me", "-o", "json"]);
+        command.env("USER", user);
+        number(&crate::cluster::run(command).json()["total"]["held_gpu_ms"])
+    };
+    assert!(of_user(crate::cluster::USER) > 0.0 && of_user("a-stranger") < 1.0);
     std::fs::write(cluster.path("over"), "").expect("written");
     [&busy, &idle].into_iter().for_each(|job| cluster.until_state(job, "SUCCEEDED"));
     let (used, most_ms) = (of_lab(cluster), 2_000.0 * began.elapsed().as_secs_f64());

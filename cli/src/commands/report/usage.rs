@@ -9,7 +9,7 @@ use super::{Days, PARTIAL, Printed, from_to, texts};
 use crate::Global;
 use crate::connect::calls::read_mode;
 use crate::connect::level::needs_level;
-use crate::connect::{client, runtime};
+use crate::connect::{client, runtime, shown_user};
 use crate::exit::{Failure, Outcome};
 use crate::output::{Asked, Row};
 
@@ -27,6 +27,9 @@ pub struct Args {
     /// Only this user
     #[arg(long, short = 'u', value_name = "USER")]
     user: Option<String>,
+    /// Only yours
+    #[arg(long, visible_alias = "mine", conflicts_with = "user")]
+    me: bool,
     /// Only GPUs of this type
     #[arg(long, value_name = "TYPE")]
     gpu_type: Option<String>,
@@ -47,7 +50,7 @@ const KEYS: [&str; 9] = [
 
 pub fn run(args: Args, global: &Global) -> Outcome {
     let (since_unix_ms, until_unix_ms) = args.days.span()?;
-    let request = v1::GetUsageRequest {
+    let mut request = v1::GetUsageRequest {
         read: read_mode(false),
         since_unix_ms,
         until_unix_ms,
@@ -59,6 +62,9 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     let client = client(global)?;
     let report = runtime()?.block_on(async {
         needs_level(&client, &[(true, "ares report usage", 2)]).await?;
+        if args.me {
+            request.user = shown_user(&client).await?;
+        }
         Ok::<_, Failure>(client.get_usage(request).await?)
     })?;
     printed(&report).print(global)?;
