@@ -179,6 +179,11 @@ fn a_job_gets_the_terminal_and_gives_it_back() {
     terminal.keys = Arc::new(File::open("/dev/null").expect("it is there"));
     cluster.until_state(&job, "CANCELLED");
 
+    let mut quiet = Terminal::start(cluster.command(&["run", "-q", "--pty", "--", "sh", "-c", "echo bye; exit 3"]));
+    quiet.shows("bye");
+    assert!(quiet.code() == Some(3) && !quiet.text().contains("FAILED"), "{}", quiet.text());
+    Terminal::start(cluster.command(&["run", "--", "true"])).shows("a debugger use ares run --pty");
+
     cluster.ares(&["run", "--pty", "--", "sh"]).refused(2, &["there is no terminal to give"]);
 }
 

@@ -113,7 +113,9 @@ fn run_again(cluster: &Cluster) {
     cluster.ares(&["wait", &new]).says(&["3 tasks: 3 failed"]);
     assert_eq!(cluster.json(&["show", &format!("{new}_4")])["result"]["exit"]["code"], 7);
     cluster.ares(&["show", &new]).ok().shows(&[&format!("Again of   {sweep}")]);
-    cluster.ares(&["resubmit", "--cancelled", &sweep]).ok().says(&["None of these was cancelled"]);
+    cluster.ares(&["show", &sweep]).ok().shows(&[&format!("Again as   {new} (FAILED)")]);
+    let before = format!("were run again before, as {new} (FAILED)");
+    cluster.ares(&["resubmit", "--cancelled", &sweep]).ok().says(&["None of these was cancelled", &before]);
     let two = cluster.json(&["resubmit", &format!("{sweep}_1"), &format!("{sweep}_4"), "-t", "2h"]);
     let two = two["submitted"][0].to_string();
     let shown = cluster.json(&["show", &two]);
@@ -167,6 +169,11 @@ fn from_checkpoints(cluster: &Cluster) {
     let tasks = [2, 3, 7].map(|index| from(&format!("{all}_{index}")));
     assert_eq!(tasks, ["from step-2\n", "from nothing\n", "from step-7\n"]);
     again(&[&format!("{all}_7")], &["Task 7 goes on from its checkpoint, with step-7"]);
+
+    let late = cluster.submit(&["--retries", "0", "-t", "1s"], "sleep 600");
+    let next = format!("ares resubmit {late} --time-limit 2s runs it again with more time.");
+    cluster.ares(&["wait", &late]).says(&[&next]);
+    cluster.ares(&["why", &late]).ok().shows(&[&next]);
 }
 
 fn another_place(cluster: &Cluster) {

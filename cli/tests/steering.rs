@@ -58,7 +58,10 @@ fn rotation(cluster: &Cluster) {
 }
 
 fn tenants(cluster: &Cluster) {
-    cluster.ares(&["tenant", "create", "lab", "--weight", "3", "--limit-gpus", "1"]).ok().says(&["Tenant lab exists"]);
+    cluster
+        .ares(&["tenant", "create", "lab", "--weight", "3", "--limit-gpus", "1"])
+        .ok()
+        .says(&["Tenant lab is created"]);
     cluster.ares(&["tenant", "create", "vision", "--parent", "lab", "--default-limit", "2h"]).ok();
     cluster.ares(&["tenant", "create", "vision"]).refused(5, &["CONFLICT", "exists already", "ares tenant set vision"]);
     cluster.ares(&["tenant", "set", "vision"]).ok().says(&["stays as it is", "ares help tenant set"]);
@@ -222,10 +225,14 @@ fn parents(cluster: &Cluster) {
     assert_eq!(shown["reason"], format!("waits for job {parent} (afterok) and 1 more"));
     cluster.ares(&["release", &parent]).ok();
     cluster.ares(&["wait", &good]).ok();
-    cluster.ares(&["wait", &never]).code(1).says(&[&format!("SKIPPED: job {parent} did not end as it needs")]);
+    cluster
+        .ares(&["wait", &never])
+        .code(1)
+        .says(&[&format!("SKIPPED: job {parent} did not end as --after afterok needs")]);
     assert_eq!(cluster.json(&["show", &never])["result"]["parent"].to_string(), parent);
+    cluster.ares(&["why", &never]).ok().shows(&[&format!("ares why {parent} tells how that job ended")]);
     let late = ["submit", "--after", &format!("afterok:{parent}"), "--", "true"];
-    cluster.ares(&late).ok().says(&[&format!("SKIPPED: job {parent} did not end as it needs")]);
+    cluster.ares(&late).ok().says(&[&format!("SKIPPED: job {parent} did not end as --after afterok needs")]);
     cluster.ares(&["submit", "--after", "afterok:999", "--", "true"]).refused(3, &["DEPENDENCY_UNKNOWN", "job 999"]);
     cluster.ares(&["submit", "--after", "999", "--", "true"]).refused(2, &["--after \"999\"", "afterok:999"]);
 }

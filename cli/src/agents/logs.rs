@@ -156,7 +156,9 @@ async fn tell_of_pull(follower: &Follower, job: &v1::Job, which: Which) {
 fn which_attempt(job: &v1::Job) -> Option<String> {
     let newest = if job.token == 0 { job.attempts.last()?.attempt } else { job.attempt };
     let earlier = failed_otherwise(job).map(|earlier| format!(" {earlier}")).unwrap_or_default();
-    (newest > 1).then(|| format!("This is attempt {newest} of {newest}.{earlier}"))
+    // While the job goes on, more may follow.
+    let of = if job.result.is_some() { format!(" of {newest}") } else { String::new() };
+    (newest > 1).then(|| format!("This is attempt {newest}{of}.{earlier}"))
 }
 
 async fn copy_rank(

@@ -77,7 +77,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     };
     let request = v1::SetPriorityRequest { request_id: proto::request_id(), create, priority: Some(priority) };
     runtime()?.block_on(client(global)?.set_priority(request)).map_err(by_options)?;
-    done(global, &name, if create { "exists" } else { "is changed" })
+    done(global, &name, if create { "is created" } else { "is changed" })
 }
 
 fn done(global: &Global, name: &str, what: &str) -> Outcome {

@@ -18,7 +18,7 @@ use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::job::submission::refused;
 use crate::output::{self, Format};
 use crate::selectors::{Found, Target, Tasks, Word};
-use crate::texts::again::Ended;
+use crate::texts::again::{Ended, later};
 use crate::values::{size_mib, with_unit_ms};
 use crate::words::counted;
 use order::{New, Parent};
@@ -194,6 +194,9 @@ async fn old(
     if let Some(progress) = found.array {
         if found.result.is_none() {
             eprintln!("Array {job} goes on: tasks that end from now on are not among these.");
+        }
+        if let Some(later) = later(client, &found).await {
+            eprintln!("Tasks of array {job} were run again before, as {later}.");
         }
         let old = unless_empty(job_id, tasks_that_ended(client, job_id, &or_all(outcomes)).await?);
         let succeeded = if outcomes.is_empty() { progress.succeeded } else { 0 };

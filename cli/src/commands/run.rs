@@ -134,6 +134,9 @@ pub async fn submit_and_stream(
         eprintln!("It ends if this terminal closes; Ctrl-] three times leaves it running.");
     } else if !quiet && !signals.has_terminal() && io::stderr().is_terminal() {
         eprintln!("Ctrl-C cancels it. If this terminal closes, it goes on until ares cancel {job_id}.");
+        if io::stdin().is_terminal() {
+            eprintln!("What you type does not reach it: for input() or a debugger use ares run --pty.");
+        }
     }
     hopeless(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
@@ -195,7 +198,12 @@ async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) ->
         // If this fails, `ares logs` gives the reason.
         let _ = logs::show_end(follower, &job, rank).await;
     }
-    if !quiet || job.result.as_ref().is_none_or(|result| result.outcome != "SUCCEEDED") {
+    // A shell ends with the code of its last command.
+    let has_exited = |result: &v1::Result| {
+        let is_code = result.has_exit && result.exit.as_ref().is_some_and(|exit| exit.signal == 0);
+        is_typed && started && is_code && result.outcome == "FAILED" && result.cause.is_empty()
+    };
+    if !quiet || job.result.as_ref().is_none_or(|result| result.outcome != "SUCCEEDED" && !has_exited(result)) {
         tell(&job);
     } else if let Some(warning) = memory::warning(&job) {
         eprintln!("{warning}");

@@ -66,6 +66,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 }
             }
             more.extend(silence::lines(&client, &job).await);
+            more.extend(again::later(&client, &job).await.map(|later| ("Again as", later)));
             let tasks = again::lines(&client, &job).await;
             let has_tasks = !tasks.is_empty();
             more.extend(tasks.into_iter().map(|(ended, tasks)| (ended.head(), tasks)));
@@ -334,7 +335,7 @@ fn run_time(job: &v1::Job, ran: Ran) -> String {
     format!("{newest}{so_far}{all}")
 }
 
-/// `SUCCEEDED by attempt 1 with token 7`, `SKIPPED: job 3 did not end as it needs`.
+/// `SUCCEEDED by attempt 1 with token 7`, `SKIPPED: job 3 did not end as --after afterok needs`.
 fn ended(job: &v1::Job, result: &v1::Result) -> String {
     match (why_ended(job, result), result.token) {
         (Some(why), _) => format!("{}: {why}", result.outcome),

@@ -131,7 +131,7 @@ fn change(set: Set, create: bool, global: &Global) -> Outcome {
     let empty =
         v1::SetTenantRequest { request_id: request.request_id.clone(), name: name.clone(), ..Default::default() };
     let done_what = match (create, request == empty) {
-        (true, _) => "exists",
+        (true, _) => "is created",
         (false, true) => "stays as it is: ares help tenant set lists what can be set",
         (false, false) => "is changed",
     };

@@ -17,7 +17,7 @@ use crate::output;
 use crate::progress::{Progress, bar};
 use crate::selectors::{JobRef, Jobs, Target, spans};
 use crate::texts::attempts::{could_not_start, failed_otherwise};
-use crate::texts::end::{failed_rank, tell};
+use crate::texts::end::{failed_rank, more_time, tell};
 use crate::texts::sinks::caveat;
 use crate::texts::{again, under_way, waits};
 use crate::values::duration_ms;
@@ -155,6 +155,7 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
             output::Format::Jsonl => {}
             _ => {
                 tell(&job);
+                more_time(&job).iter().for_each(|told| eprintln!("{told}"));
                 failed_otherwise(&job).iter().for_each(|earlier| eprintln!("{earlier}"));
                 output_of(&follower.client, &job).await.iter().for_each(|told| eprintln!("{told}"));
                 let tasks = again::lines(&follower.client, &job).await;

@@ -12,7 +12,7 @@ use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format};
 use crate::selectors::OneJob;
 use crate::texts::attempts::could_not_start;
-use crate::texts::end::{ending, failed_rank};
+use crate::texts::end::{ending, failed_rank, more_time};
 use crate::texts::sinks::caveat;
 use crate::texts::why::{lines, row};
 use crate::texts::{draining, enforced, silence};
@@ -51,12 +51,15 @@ fn ended(job: &v1::Job) -> Vec<String> {
     let Some((end, more)) = ending(job) else { return Vec::new() };
     let mut lines = vec![row("Ended", &format!("{end}."))];
     lines.extend(more.iter().map(|more| row("", more)));
+    lines.extend(more_time(job).map(|told| row("", &told)));
     let has_output = job.array.is_none() && job.attempts.last().is_some_and(|last| could_not_start(last).is_none());
     let (name, id) = (label(job), job.id);
     let logs = failed_rank(job).map_or(format!("ares logs {name}"), |rank| format!("ares logs {name} -r {rank}"));
-    lines.push(match has_output {
-        true => row("Output", &format!("{logs} prints it, {logs} --lines 20 its end{}", caveat(job))),
-        false => row("More", &format!("ares show {id} has its attempts")),
+    let parent = job.result.as_ref().filter(|result| result.cause == "PARENT").map(|result| result.parent_id);
+    lines.push(match (has_output, parent) {
+        (_, Some(parent)) => row("More", &format!("ares why {parent} tells how that job ended")),
+        (true, None) => row("Output", &format!("{logs} prints it, {logs} --lines 20 its end{}", caveat(job))),
+        (false, None) => row("More", &format!("ares show {id} has its attempts")),
     });
     lines
 }

@@ -79,9 +79,15 @@ pub fn many_gpus(spec: &v1::JobSpec) -> Option<String> {
         return None;
     }
     // If the cluster chooses the machines, there is a process on each, with that machine's part of the GPUs.
-    let to = if shape.nodes == 0 || shape.most_gpus_per_rank > 0 { "up to " } else { "" };
+    let to = if shape.most_gpus_per_rank > 0 { "up to " } else { "" };
+    let gets = match shape.nodes {
+        0 => format!(
+            "One process gets {to}{gpus} GPUs; if they lie on several machines, each has a process with its part"
+        ),
+        _ => format!("One process gets {to}{gpus} GPUs"),
+    };
     Some(format!(
-        "One process gets {to}{gpus} GPUs. --ranks-per-node starts several, and docs/FRAMEWORKS.md has the line for torchrun, Lightning, \
+        "{gets}. --ranks-per-node starts several, and docs/FRAMEWORKS.md has the line for torchrun, Lightning, \
          DeepSpeed and others."
     ))
 }

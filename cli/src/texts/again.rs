@@ -1,5 +1,7 @@
 //! The tasks of an array that did not succeed, and the commands that run them again.
 
+use std::collections::BTreeMap;
+
 use proto::v1::IndexRange;
 use proto::{Client, v1};
 
@@ -63,6 +65,35 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(Ended, String)> {
         lines.push((Ended::Cancelled, line(&tasks, &format!("--cancelled {}", job.id))));
     }
     lines
+}
+
+/// `218 (SUCCEEDED), 240 (RUNNING)`: the jobs that run an array's tasks again, as far as a short search finds them.
+pub async fn later(client: &Client, job: &v1::Job) -> Option<String> {
+    /// Most requests, and most jobs that are named.
+    const PAGES: usize = 10;
+    const NAMED: usize = 5;
+    job.array.filter(|tasks| tasks.failed + tasks.timed_out + tasks.skipped + tasks.cancelled > 0)?;
+    let filter = v1::JobFilter {
+        users: vec![job.user.clone()],
+        names: job.spec.iter().map(|spec| spec.name.clone()).filter(|name| !name.is_empty()).collect(),
+        since_unix_ms: job.submitted_unix_ms,
+        whole: true,
+        ..Default::default()
+    };
+    let request =
+        v1::ListJobsRequest { ended: true, brief: true, limit: PAGE, filter: Some(filter), ..Default::default() };
+    let (mut found, mut pages) = (BTreeMap::new(), 0);
+    let take = |page: Vec<v1::Job>| {
+        found.extend(page.into_iter().filter(|new| new.again_of == job.id).map(|new| (new.id, new.state)));
+        pages += 1;
+        pages < PAGES
+    };
+    // Without an answer none is named.
+    let _ = each_page(client, request, take).await;
+    let older = found.len().saturating_sub(NAMED);
+    let named: Vec<String> = found.iter().skip(older).map(|(id, state)| format!("{id} ({state})")).collect();
+    let more = if older > 0 { format!(" and {older} earlier") } else { String::new() };
+    (!named.is_empty()).then(|| format!("{}{more}", named.join(", ")))
 }
 
 /// The tasks that needed more memory than they asked for, among so many that failed.

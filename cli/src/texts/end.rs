@@ -4,8 +4,8 @@ use proto::v1;
 
 use super::memory;
 use super::sinks::caveat;
-use crate::array::summary;
-use crate::words::span;
+use crate::array::{label, summary};
+use crate::words::{span, spelled};
 
 /// Reports on stderr how the job ended.
 pub fn tell(job: &v1::Job) {
@@ -43,6 +43,16 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
     Some((end, more))
 }
 
+/// The next step for a job that reached its time limit, if it can be run again.
+pub fn more_time(job: &v1::Job) -> Option<String> {
+    let spec = job.spec.as_ref().filter(|spec| spec.limit_ms > 0 && job.array.is_none())?;
+    spec.body.as_ref().filter(|body| !body.input && !body.terminal && job.details_for.is_empty())?;
+    job.result.as_ref().filter(|result| result.outcome == "TIMED_OUT" && result.cause.is_empty())?;
+    let from = if job.checkpoint.is_some() { ", from its checkpoint" } else { "" };
+    let limit = spelled(spec.limit_ms.saturating_mul(2));
+    Some(format!("ares resubmit {} --time-limit {limit} runs it again with more time{from}.", label(job)))
+}
+
 /// A batch script is rank 0 of its job, and no task of srun.
 fn of_script(job: &v1::Job, text: &str) -> String {
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
@@ -72,7 +82,11 @@ pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
     match result.cause.as_str() {
         "" if result.outcome == "CANCELLED" => cancelled(job, result),
         "DEADLINE" => Some("it could not keep its deadline any more".to_owned()),
-        "PARENT" => Some(format!("job {} did not end as it needs", result.parent_id)),
+        "PARENT" => {
+            let after = job.spec.iter().flat_map(|spec| &spec.after).find(|after| after.job_id == result.parent_id);
+            let wish = after.map_or_else(|| "it".to_owned(), |after| format!("--after {}", after.kind));
+            Some(format!("job {} did not end as {wish} needs", result.parent_id))
+        }
         _ => None,
     }
 }

@@ -108,7 +108,7 @@ impl fmt::Display for Reason {
             }
             Reason::ReservationAhead { name, in_ms } => write!(f, "reservation {name} begins in {}", coming(*in_ms)),
             Reason::ReservationGone { name } => write!(f, "reservation {name} has ended or was deleted"),
-            Reason::Preempting { needs, victims: 0 } => write!(f, "needs {needs}; it is kept for it"),
+            Reason::Preempting { needs, victims: 0 } => write!(f, "needs {needs}; that room is kept for it"),
             Reason::Preempting { needs, victims } => {
                 write!(f, "needs {needs}; {victims} {} to make room for it", plural(*victims, "job ends", "jobs end"))
             }
