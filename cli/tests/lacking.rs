@@ -1,4 +1,4 @@
-//! A machine that came up without the directory with the users' programs.
+//! A machine that came up without the directory with the users' programs, and one that loses its /proc.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -63,4 +63,31 @@ fn jobs_run_where_their_directory_is() {
     cluster.until_state(&mistyped, "FAILED");
     let shown = cluster.json(&["show", &mistyped]);
     assert_eq!(shown["attempts"].as_array().map(Vec::len), Some(1), "{shown}");
+}
+
+#[test]
+fn a_machine_says_that_its_proc_is_gone() {
+    if !Command::new("unshare").args(["-m", "true"]).status().is_ok_and(|status| status.success()) {
+        return skipped("a_machine_says_that_its_proc_is_gone: needs root and mount namespaces");
+    }
+    let mut cluster = Cluster::start();
+    let (dir, hide, show) = (cluster.path("n1"), cluster.path("hide"), cluster.path("show"));
+    // In the agent's mount namespace, for as long as the test's directory is there.
+    let script = r#"wait_for() { until [ -e "$1" ]; do [ -d "${1%/*}" ] || exit; sleep 0.1; done; }
+        (wait_for "$HIDE"; mount -t tmpfs none /proc; wait_for "$SHOW"; umount -l /proc) &
+        exec "$@""#;
+    let mut apart = Command::new("unshare");
+    apart.args(["-m", "sh", "-c", script, "sh", env!("CARGO_BIN_EXE_ares")]).env("HIDE", &hide).env("SHOW", &show);
+    let mut agent = ares(&["agent", "--name", "n1", "--allow-root-jobs", "--containers", "off"]);
+    agent.args(["--containment", "weak", "--server", &cluster.servers[0], "--join-token", &cluster.token]);
+    agent.arg("--dir").arg(&dir);
+    cluster.machine("n1", with(apart, &agent));
+    cluster.until("it is ready", |cluster| cluster.json(&["nodes"])[0]["state"] == "READY");
+    let is_told =
+        |cluster: &Cluster| cluster.ares(&["nodes"]).out.contains("/proc is not mounted, so jobs may not end");
+    fs::write(hide, "").expect("written");
+    cluster.until("the machine tells it", is_told);
+    assert!(fs::read_to_string(dir.with_extension("log")).expect("a log").contains("mount -t proc proc /proc"));
+    fs::write(show, "").expect("written");
+    cluster.until("it tells it no more", |cluster| !is_told(cluster));
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -21,6 +22,8 @@ const NAMED: usize = 3;
 const SIGKILL: u64 = 1 << 8;
 /// Where a process waits that a control group (v1) holds frozen. In one of v2 it can be killed.
 const REFRIGERATOR: &str = "__refrigerator";
+/// Without /proc no process is taken for gone.
+const BLIND: &str = "/proc is not mounted, so jobs may not end, and keep their GPUs: as root, mount -t proc proc /proc";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Process {
@@ -39,13 +42,25 @@ pub struct Undying {
     found: Arc<Mutex<BTreeMap<u64, Process>>>,
     /// Attempts that were logged, with their jobs.
     said: Arc<Mutex<BTreeMap<u64, u64>>>,
+    /// /proc was missing at the last look.
+    is_blind: Arc<AtomicBool>,
 }
 
 impl Undying {
     pub async fn watch(self, shims: Shims) {
         loop {
             tokio::time::sleep(LOOK).await;
+            self.look_for_proc();
             self.look(&shims.pids(), Path::new("/proc"));
+        }
+    }
+
+    fn look_for_proc(&self) {
+        let is_blind = !Path::new("/proc/self").exists();
+        match (self.is_blind.swap(is_blind, Ordering::Relaxed), is_blind) {
+            (false, true) => tracing::error!("{BLIND}"),
+            (true, false) => tracing::info!("/proc is mounted again"),
+            _ => {}
         }
     }
 
@@ -64,6 +79,9 @@ impl Undying {
     /// A remark for operators, as a clause without a full stop; each job is also logged once. `job_of`: an attempt's
     /// job.
     pub fn told(&self, job_of: impl Fn(u64) -> Option<u64>) -> Option<String> {
+        if self.is_blind.load(Ordering::Relaxed) {
+            return Some(BLIND.to_owned());
+        }
         let found = lock(&self.found);
         let hang: BTreeMap<u64, (u64, &Process)> = found
             .iter()
