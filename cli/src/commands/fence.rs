@@ -2,6 +2,7 @@
 //! highest token is recorded beside the target.
 
 use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -165,8 +166,32 @@ fn show(path: &Path, format: Format) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The advice if access was denied to what belongs to another user than `own`, as when an earlier attempt made it on a machine
+/// where the same account has another id.
+fn of_another_user(error: &Error, own: u32) -> Option<String> {
+    let Error::Io { path, source } = error else { return None };
+    let meta = path.symlink_metadata().ok().filter(|_| source.kind() == std::io::ErrorKind::PermissionDenied)?;
+    let is_record = meta.is_file() && path.extension().is_some_and(|extension| extension == "fence");
+    let of_record = match is_record {
+        true => {
+            ", or have the owner let both write to this file (chmod). Don't delete it: older attempts could then write again"
+        }
+        false => "",
+    };
+    (meta.uid() != own).then(|| {
+        format!(
+            "it belongs to the user with id {}, and this attempt runs with id {own}: give the job's account the same id on all \
+             machines{of_record}",
+            meta.uid()
+        )
+    })
+}
+
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
+        if let Some(advice) = of_another_user(&error, rustix::process::geteuid().as_raw()) {
+            return Failure::new(FAILURE, error.to_string()).advise(advice);
+        }
         let (code, advice) = match &error {
             Error::Stale { .. } => (CONFLICT, "end this attempt: what it would write is out of date"),
             Error::Locked { .. } => {
@@ -181,5 +206,24 @@ impl From<Error> for Failure {
         };
         let reason = if matches!(error, Error::Stale { .. }) { proto::reason::TOKEN_STALE.name } else { "" };
         Failure { reason: reason.to_owned(), ..Failure::new(code, error.to_string()).advise(advice) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_another_user_is_told_with_both_ids() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let target = Target::at(&dir.path().join("model")).expect("a target");
+        let denied = Error::Io { path: target.record_path(), source: std::io::ErrorKind::PermissionDenied.into() };
+        let owner = rustix::process::geteuid().as_raw();
+        assert_eq!(of_another_user(&denied, owner + 1), None, "without the file its directory is the cause");
+        drop(target.admit(5, None).expect("admitted"));
+        assert_eq!(of_another_user(&denied, owner), None);
+        let told = of_another_user(&denied, owner + 1).expect("advice");
+        assert!(told.contains(&format!("id {owner}, and this attempt runs with id {}", owner + 1)), "{told}");
+        assert!(told.contains("Don't delete it"), "{told}");
     }
 }
