@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use planted::{Bug, planted};
-use rustix::time::{ClockId, TimerfdClockId, clock_gettime};
+use rustix::time::{ClockId, TimerfdClockId, Timespec, clock_gettime};
 
 static AWAKE: AtomicBool = AtomicBool::new(false);
 
@@ -25,6 +25,11 @@ fn counts_time_awake() -> bool {
 /// The clock for timers that end at a time of [`boot_ms`].
 pub fn of_timers() -> TimerfdClockId {
     if counts_time_awake() { TimerfdClockId::Monotonic } else { TimerfdClockId::Boottime }
+}
+
+/// The same for sleeps and POSIX timers.
+pub fn of_sleeps() -> ClockId {
+    if counts_time_awake() { ClockId::Monotonic } else { ClockId::Boottime }
 }
 
 /// How far the clocks of this process are ahead of the machine's own, in ms.
@@ -58,9 +63,12 @@ pub fn ahead_ms() -> i64 {
 }
 
 /// A time of [`boot_ms`] as a timer of this process takes it.
-pub fn for_timers(at: u64) -> u64 {
+pub fn timespec(at: u64) -> Timespec {
     let Ahead { monotonic, boottime } = Ahead::of_process();
-    at.saturating_add_signed(if counts_time_awake() { monotonic } else { boottime })
+    let ahead = if counts_time_awake() { monotonic } else { boottime };
+    // Zero would turn a timer off.
+    let at = at.saturating_sub(leap::ms()).saturating_add_signed(ahead).max(1);
+    Timespec { tv_sec: (at / 1_000) as i64, tv_nsec: (at % 1_000 * 1_000_000) as i64 }
 }
 
 /// Milliseconds since boot, suspended time included unless [`count_time_awake`] was called.

@@ -190,8 +190,13 @@ pub fn is_near(addr: &str) -> bool {
 }
 
 /// The error of a listener that got no port, with what to do about it.
-pub fn not_bound(error: io::Error) -> io::Error {
-    let told = match error.kind() {
+pub fn not_bound(addr: SocketAddr, error: io::Error) -> io::Error {
+    let port = addr.port();
+    let told: &str = match error.kind() {
+        io::ErrorKind::AddrInUse if is_held_by_connections(port) => &format!(
+            "no process listens on the port, but an outgoing connection has it, or had it within the last minute: start again \
+             after that. The sysctl setting net.ipv4.ip_local_reserved_ports keeps connections off port {port}"
+        ),
         io::ErrorKind::AddrInUse => "another process has the port; port 0 takes a free one",
         io::ErrorKind::AddrNotAvailable => {
             "this machine does not have this address: name one that it has, or 0.0.0.0 for all of them"
@@ -199,6 +204,20 @@ pub fn not_bound(error: io::Error) -> io::Error {
         _ => return error,
     };
     io::Error::new(error.kind(), told)
+}
+
+/// Whether sockets have this port, and none of them listens. The kernel gives ports of `ip_local_port_range` to outgoing
+/// connections; one that is made to that very port meets itself.
+fn is_held_by_connections(port: u16) -> bool {
+    const LISTENS: &str = "0A";
+    let tables = ["tcp", "tcp6"].map(|name| std::fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default());
+    let local = format!(":{port:04X}");
+    let sockets = tables.iter().flat_map(|table| table.lines()).filter_map(|line| {
+        let mut words = line.split_ascii_whitespace();
+        words.nth(1).filter(|address| address.ends_with(&local)).and(words.nth(1))
+    });
+    let states: Vec<&str> = sockets.collect();
+    !states.is_empty() && !states.contains(&LISTENS)
 }
 
 async fn system(name: String) -> io::Result<Vec<IpAddr>> {
@@ -274,11 +293,15 @@ mod tests {
     #[tokio::test]
     async fn a_listener_without_its_address_is_told_what_to_do() {
         // Reserved for documentation: no machine has it.
-        let error = tokio::net::TcpListener::bind("192.0.2.1:0").await.map_err(not_bound).unwrap_err();
+        let refusal = |addr: SocketAddr| not_bound(addr, std::net::TcpListener::bind(addr).unwrap_err());
+        let error = refusal("192.0.2.1:0".parse().unwrap());
         assert!(error.to_string().starts_with("this machine does not have this address: name one"), "{error}");
         let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let error = tokio::net::TcpListener::bind(taken.local_addr().unwrap()).await.map_err(not_bound).unwrap_err();
+        let error = refusal(taken.local_addr().unwrap());
         assert!(error.to_string().contains("port 0"), "{error}");
+        let outgoing = TcpStream::connect(taken.local_addr().unwrap()).await.unwrap();
+        let error = refusal(outgoing.local_addr().unwrap());
+        assert!(error.to_string().contains("an outgoing connection has it"), "{error}");
     }
 
     #[tokio::test]

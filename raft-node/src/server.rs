@@ -203,11 +203,10 @@ async fn bind(addr: &str, options: &Options) -> Result<(TcpListener, String), Se
         tracing::warn!(%socket, "clients and agents talk in the clear on an address beyond loopback");
     }
     let listener = TcpListener::bind(socket).await.map_err(|error| match error.kind() {
-        std::io::ErrorKind::AddrInUse => refused("another process has the port; port 0 takes a free one".to_owned()),
         std::io::ErrorKind::AddrNotAvailable => {
             refused("this machine does not have it: name one that it has with --listen and --peer-listen".to_owned())
         }
-        _ => refused(error.to_string()),
+        _ => refused(names::not_bound(socket, error).to_string()),
     })?;
     let bound = listener.local_addr().map_err(|error| refused(error.to_string()))?.to_string();
     Ok((listener, bound))

@@ -138,7 +138,7 @@ async fn listen(options: &mut Options) -> Result<(TcpListener, Peer), StartError
         }
         tracing::warn!(%addr, "replicas talk in the clear on an address that is not loopback's");
     }
-    let listener = TcpListener::bind(addr).await.map_err(|err| refused(names::not_bound(err).to_string()))?;
+    let listener = TcpListener::bind(addr).await.map_err(|err| refused(names::not_bound(addr, err).to_string()))?;
     let bound = listener.local_addr().map_err(|err| refused(err.to_string()))?;
     options.peer_listen = bound.to_string();
     let peer_addr = match &options.peer_advertise {

@@ -165,7 +165,8 @@ pub fn can_listen(option: &str, text: &str) -> Result<(), Failure> {
     to_listen(text).map_err(|failure| failure.about(option))?;
     let bind = || {
         let found = text.to_socket_addrs()?.next().ok_or_else(|| io::Error::other("it names no address"))?;
-        TcpListener::bind((found.ip(), 0)).map_err(names::not_bound)
+        let any_port = std::net::SocketAddr::new(found.ip(), 0);
+        TcpListener::bind(any_port).map_err(|error| names::not_bound(any_port, error))
     };
     bind().map(drop).map_err(|error| Failure::usage(format!("{option} {text:?}: {error}")))
 }

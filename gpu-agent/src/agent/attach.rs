@@ -16,9 +16,9 @@ use super::core::{Core, Event, FINISHED_KEPT};
 use super::cpus::Cpus;
 use super::fence::{Fence, Found, Live};
 use super::part::{Part, Rank};
-use super::shims::{SWEEP, Shims};
+use super::shims::{Shims, sweep_pause};
 use crate::clock::boot_ms;
-use crate::shim::contain;
+use crate::shim::contain::Remains;
 use crate::shim::record::{self, Containment, is_damaged, is_gone};
 
 /// How long to wait for the `pid` file of a shim that the previous agent started just before it ended; it takes a few
@@ -246,7 +246,7 @@ fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
         } else {
             ended(&dir)?.unwrap_or(Rank::Vanished).undated()
         };
-        let gone = state != Rank::Vanished || kept.boot != site.boot || sweep(&dir, &containment);
+        let gone = state != Rank::Vanished || kept.boot != site.boot || sweep(site, token, &dir, &containment);
         if !gone {
             tracing::error!(token, rank, "processes of an attempt whose shim is gone can't be killed");
             return Ok(None);
@@ -269,15 +269,17 @@ fn await_shim(dir: &Path) {
 }
 
 /// Kills what a dead shim left of its rank; true = its lock is free and no process is left.
-fn sweep(dir: &Path, containment: &Containment) -> bool {
+fn sweep(site: &Site, token: u64, dir: &Path, containment: &Containment) -> bool {
     let began = Instant::now();
-    while is_held(dir) || !contain::sweep(containment, dir) {
-        if began.elapsed() > SWEEP_LIMIT {
-            return false;
+    loop {
+        match if is_held(dir) { Err(Remains::Unknown) } else { site.shims.sweep(token, containment, dir) } {
+            Ok(()) => return true,
+            // Waiting changes nothing about these.
+            Err(Remains::Hidden | Remains::Spared(_)) => return false,
+            Err(_) if began.elapsed() > SWEEP_LIMIT => return false,
+            Err(_) => std::thread::sleep(sweep_pause(began)),
         }
-        std::thread::sleep(SWEEP);
     }
-    true
 }
 
 #[cfg(test)]

@@ -64,9 +64,7 @@ impl Finished {
 
     fn told(&self, token: u64, now: u64) -> v1::FinishedPart {
         let mut exits = self.exits.clone();
-        for exit in exits.iter_mut().filter(|exit| exit.ended_ago_ms > 0) {
-            exit.ended_ago_ms += now.saturating_sub(self.at);
-        }
+        super::ages::age(&mut exits, now.saturating_sub(self.at));
         v1::FinishedPart { token, exits, consumed: Some(self.consumed) }
     }
 }

@@ -36,14 +36,14 @@ use super::identity::{Joined, Membership};
 use super::input::Inputs;
 use super::part::Rank;
 use super::ports::Ports;
-use super::shims::{LOOK_AGAIN, SWEEP, Shims};
+use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
 use super::{Error, attached, neighbours, program, unseen};
 use crate::shim::control::Control;
+use crate::shim::descriptors;
 use crate::shim::inside::DEVICES;
 use crate::shim::record::{self, Containment, Inside, Mount, Outcome, Spec, User, Warning};
 use crate::shim::space::Space;
 use crate::shim::together::TOGETHER;
-use crate::shim::{contain, descriptors};
 
 /// How long no order comes before the fence file drops the attempts that are over. Until then a killed agent leaves them as if
 /// their ends were not told, and its machine keeps its name for them.
@@ -513,8 +513,9 @@ impl Launcher {
                             Rank::Vanished => {
                                 // The shim may have started its rank before it died, so the rank counts as dead only
                                 // once a search finds no process.
-                                while !contain::sweep(&contained, &dir) {
-                                    std::thread::sleep(SWEEP);
+                                let began = std::time::Instant::now();
+                                while shims.sweep(token, &contained, &dir).is_err() {
+                                    std::thread::sleep(sweep_pause(began));
                                 }
                                 failure(Fault { node: true, why: format!("the shim ended: {ended:?}") })
                             }

@@ -4,6 +4,7 @@
 mod access;
 pub mod accounts;
 pub mod admission;
+mod ages;
 pub mod attach;
 pub mod attached;
 pub mod attempts;
@@ -50,6 +51,7 @@ pub mod readers;
 pub mod reconcile;
 mod remarks;
 mod renewal;
+mod resident;
 pub mod retention;
 pub mod rights;
 mod rocm;
@@ -182,7 +184,7 @@ impl Options {
             allow_root_jobs: false,
             limit_memory: false,
             insecure: false,
-            shim: vec!["/proc/self/exe".into(), "shim".into()],
+            shim: vec![crate::shim::OWN.into(), "shim".into()],
             containment: None,
             awake: false,
             hold: None,

@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 
 use super::attempts::kept_in;
 use crate::shim::record::PROC;
+use crate::shim::{COPIES, OWN};
 
 /// Time between two checks.
 const EVERY: Duration = Duration::from_secs(5);
@@ -139,6 +140,7 @@ fn shims(proc: &Path, name: &str) -> Vec<Shim> {
 
 /// The name of a shim's processes.
 fn name_of(shim: &Path) -> String {
+    let shim = if shim.starts_with(COPIES) { Path::new(OWN) } else { shim };
     shim.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 

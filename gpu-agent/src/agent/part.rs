@@ -347,7 +347,7 @@ impl Part {
             Say::Fetching => What::Fetching(v1::Fetching {}),
             Say::Prepared { port } => What::Prepared(v1::Prepared { port: *port }),
             Say::Started { port } => {
-                let started_ago_ms = if self.started_at == 0 { 0 } else { now.saturating_sub(self.started_at) };
+                let started_ago_ms = if self.started_at == 0 { 0 } else { now.saturating_sub(self.started_at).max(1) };
                 What::Started(v1::Started { port: *port, started_ago_ms })
             }
             Say::Exited { ranks, released } => {

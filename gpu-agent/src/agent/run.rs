@@ -41,7 +41,7 @@ use super::session::{Session, Told, Troubles, with_advice};
 use super::shims::Shims;
 use super::turnover::Turnover;
 use super::undying::Undying;
-use super::{Error, Left, Options, rights};
+use super::{Error, Left, Options, ages, rights};
 use crate::clock::{self, boot_ms};
 use crate::discovery::GpuBackend;
 use crate::shim::record::Outcome;
@@ -365,7 +365,7 @@ impl Agent {
         let request = v1::ReportRequest { node_id: self.core.node_id(), epoch: self.core.epoch(), items };
         let (client, events, troubles) = (self.client.clone(), self.senders.events.clone(), self.troubles.clone());
         tokio::spawn(async move {
-            let event = match client.report(request).await {
+            let event = match ages::report(&client, request).await {
                 Ok(reply) => Event::Reported(reply.refusals),
                 Err(error) => {
                     if troubles.is_news(&format!("report: {error}")) {

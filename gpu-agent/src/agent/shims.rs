@@ -5,18 +5,19 @@ use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::attempts::{ended, is_held};
+use super::attempts::{ended, is_held, kept_in};
 use super::core::Event;
 use super::pages::Pages;
 use super::part::Rank;
-use crate::shim::contain;
+use crate::clock::boot_ms;
+use crate::shim::contain::{self, Remains};
 use crate::shim::control::{Control, Phase, Stop};
 use crate::shim::record::{self, Containment, Held, Pid, is_damaged, is_gone};
 use crate::shim::told;
@@ -32,8 +33,8 @@ pub const HANGS_AFTER: Duration = Duration::from_secs(40);
 /// Time between two checks whether a shim holds an outcome that its disk refuses: no event reports it.
 const HELD_POLL: Duration = Duration::from_secs(1);
 
-/// Time between two searches for what a killed shim left behind, until nothing is found.
-pub const SWEEP: Duration = Duration::from_millis(20);
+/// Shortest time between two searches for what a killed shim left behind, until nothing is found.
+const SWEEP: Duration = Duration::from_millis(20);
 
 /// Wait before a failed check is repeated.
 pub const LOOK_AGAIN: Duration = Duration::from_secs(1);
@@ -49,10 +50,25 @@ struct Shim {
     containment: Containment,
 }
 
+/// What keeps a rank from its end.
+#[derive(Clone, Copy, Debug)]
+pub struct Obstacle {
+    pub remains: Remains,
+    /// The job, by the attempt's record, if the shim is gone: the core may not know such an attempt.
+    pub job: Option<u64>,
+}
+
+/// The wait before the next search, for searches that began then.
+pub fn sweep_pause(began: Instant) -> Duration {
+    (began.elapsed() / 16).clamp(SWEEP, LOOK_AGAIN)
+}
+
 /// Clones share the shims.
 #[derive(Clone)]
 pub struct Shims {
     all: Arc<Mutex<BTreeMap<Key, Arc<Shim>>>>,
+    /// By token and directory of ranks whose shims are gone.
+    obstacles: Arc<Mutex<BTreeMap<(u64, PathBuf), Obstacle>>>,
     events: UnboundedSender<Event>,
     hangs_after: Duration,
     pages: Pages,
@@ -60,7 +76,7 @@ pub struct Shims {
 
 impl Shims {
     pub fn new(events: UnboundedSender<Event>, hangs_after: Duration, pages: Pages) -> Self {
-        Self { all: Arc::default(), events, hangs_after, pages }
+        Self { all: Arc::default(), obstacles: Arc::default(), events, hangs_after, pages }
     }
 
     /// Reads a rank's state from its directory, after its shim was started or when the agent restarts, and watches the
@@ -131,7 +147,10 @@ impl Shims {
             match tokio::time::timeout(HELD_POLL, shim.pidfd.readable()).await {
                 Err(_) => match self.held(key, shim) {
                     Some(rank) => return rank,
-                    None => continue,
+                    None => {
+                        shim.continue_if_due();
+                        continue;
+                    }
                 },
                 Ok(Err(error)) if shim.pid.is_alive() => {
                     tracing::warn!(token = key.0, rank = key.1, %error, "waiting for a shim");
@@ -148,8 +167,9 @@ impl Shims {
                 _ if shim.control.held().is_some() => return self.held(key, shim).unwrap_or(Rank::Vanished),
                 Ok(_) => {
                     // The rank counts as gone only once a search finds no process of it.
-                    while !contain::sweep(&shim.containment, &shim.dir) {
-                        tokio::time::sleep(SWEEP).await;
+                    let began = Instant::now();
+                    while self.sweep(key.0, &shim.containment, &shim.dir).is_err() {
+                        tokio::time::sleep(sweep_pause(began)).await;
                     }
                     return Rank::Vanished;
                 }
@@ -159,6 +179,31 @@ impl Shims {
                 }
             }
         }
+    }
+
+    /// [`contain::sweep`], which also notes what remains.
+    pub fn sweep(&self, token: u64, containment: &Containment, dir: &Path) -> Result<(), Remains> {
+        let swept = contain::sweep(containment, dir);
+        let job = || Some(kept_in(dir.parent()?).ok()?.live.job_id);
+        let obstacle = swept.err().map(|remains| Obstacle { remains, job: job() });
+        let mut all = self.obstacles.lock().unwrap_or_else(PoisonError::into_inner);
+        match obstacle {
+            Some(obstacle) => all.insert((token, dir.to_owned()), obstacle),
+            None => all.remove(&(token, dir.to_owned())),
+        };
+        swept
+    }
+
+    /// What shims may not kill, and what the last searches found of ranks without shims, by token.
+    pub fn obstacles(&self) -> Vec<(u64, Obstacle)> {
+        let shims: Vec<(u64, Arc<Shim>)> = self.lock().iter().map(|(key, shim)| (key.0, shim.clone())).collect();
+        let spared = |(token, shim): (u64, Arc<Shim>)| {
+            Some((token, Obstacle { remains: Remains::Spared(shim.control.spared()?), job: None }))
+        };
+        let mut all: Vec<(u64, Obstacle)> = shims.into_iter().filter_map(spared).collect();
+        let swept = self.obstacles.lock().unwrap_or_else(PoisonError::into_inner);
+        all.extend(swept.iter().map(|((token, _), obstacle)| (*token, *obstacle)));
+        all
     }
 
     /// An outcome that the shim holds because its disk refuses it. No process of the rank is left then.
@@ -280,6 +325,13 @@ impl Shim {
     /// Reaps the shim if the agent is its parent by now, which happens when the agent is a container's first process.
     fn reap(&self) {
         let _ = waitid(WaitId::PidFd(self.pidfd.get_ref().as_fd()), WaitIdOptions::EXITED | WaitIdOptions::NOHANG);
+    }
+
+    /// A shim may have been stopped. Its own timer knows of no request to end the rank, and the kernel may have refused it.
+    fn continue_if_due(&self) {
+        if self.control.stop().is_some() || boot_ms() >= self.control.deadline() {
+            let _ = pidfd_send_signal(self.pidfd.get_ref(), Signal::CONT);
+        }
     }
 
     fn wake(&self) {

@@ -1,7 +1,9 @@
 //! Finds killed processes of jobs that do not end: they hang in the kernel, on a file system, disk or driver that does
-//! not answer, or a control group holds them frozen. Their GPUs stay taken meanwhile, so operators must hear of them.
+//! not answer, or a control group holds them frozen. Their GPUs stay taken meanwhile, so operators must hear of them,
+//! and of processes that the agent's user may not kill or can't see.
 //!
-//! Leftover processes of a killed rank become children of its shim, so it is enough to look at the shims' children.
+//! Leftover processes of a killed rank become children of its shim, so it is enough to look at the shims' children, and at
+//! what the search after a shim's death finds.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,8 +12,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use rustix::io::Errno;
+use rustix::process::test_kill_process;
+
 use super::remarks::span;
-use super::shims::Shims;
+use super::shims::{Obstacle, Shims};
+use crate::shim::contain::{Remains, children};
 use crate::shim::groups::Own;
 
 const LOOK: Duration = Duration::from_secs(3);
@@ -26,7 +32,19 @@ const REFRIGERATOR: &str = "__refrigerator";
 const BLIND: &str = "/proc is not mounted, so jobs may not end, and keep their GPUs: as root, mount -t proc proc /proc";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+enum Why {
+    Hangs,
+    /// It belongs to another user.
+    Spared,
+    /// It may exist: no number or name is known.
+    Hidden,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Process {
+    why: Why,
+    /// Where the attempt's record has told it.
+    job: Option<u64>,
     pid: i32,
     name: String,
     /// The kernel function in which it waits, if /proc shows it.
@@ -51,7 +69,7 @@ impl Undying {
         loop {
             tokio::time::sleep(LOOK).await;
             self.look_for_proc();
-            self.look(&shims.pids(), Path::new("/proc"));
+            self.look(&shims.pids(), &shims.obstacles(), Path::new("/proc"));
         }
     }
 
@@ -65,11 +83,14 @@ impl Undying {
     }
 
     /// `shims`: token and process number of each shim.
-    fn look(&self, shims: &[(u64, i32)], proc: &Path) {
+    fn look(&self, shims: &[(u64, i32)], obstacles: &[(u64, Obstacle)], proc: &Path) {
         let mut before = std::mem::take(&mut *lock(&self.found));
         let mut found = BTreeMap::new();
-        for (token, shim) in shims {
-            let Some(process) = children(proc, *shim).into_iter().find_map(|pid| undying(proc, pid)) else { continue };
+        let hanging = shims
+            .iter()
+            .map(|(token, shim)| (token, children(proc, *shim).into_iter().find_map(|pid| undying(proc, pid))));
+        for (token, process) in hanging.chain(obstacles.iter().map(|(token, it)| (token, in_the_way(proc, *it)))) {
+            let Some(process) = process else { continue };
             let since = before.remove(token).filter(|known| known.pid == process.pid).map(|known| known.since);
             found.entry(*token).or_insert(Process { since: since.unwrap_or(process.since), ..process });
         }
@@ -86,7 +107,7 @@ impl Undying {
         let hang: BTreeMap<u64, (u64, &Process)> = found
             .iter()
             .filter(|(_, process)| process.since.elapsed() >= HANGS)
-            .filter_map(|(token, process)| Some((*token, (job_of(*token)?, process))))
+            .filter_map(|(token, process)| Some((*token, (job_of(*token).or(process.job)?, process))))
             .collect();
         let mut said = lock(&self.said);
         said.retain(|token, job| {
@@ -98,9 +119,9 @@ impl Undying {
         });
         for (token, (job, process)) in &hang {
             if said.insert(*token, *job).is_none() {
-                let advice = match process.thaws {
-                    Some(_) => "",
-                    None => ": look at the file systems that the job uses, and at the kernel's log",
+                let advice = match (&process.why, &process.thaws) {
+                    (Why::Hangs, None) => ": look at the file systems that the job uses, and at the kernel's log",
+                    _ => "",
                 };
                 tracing::error!(
                     token,
@@ -118,7 +139,19 @@ impl Undying {
 }
 
 fn sentence(job: u64, process: &Process) -> String {
-    let Process { pid, name, place, thaws, since } = process;
+    let Process { why, pid, name, place, thaws, since, .. } = process;
+    if *why == Why::Hidden {
+        return format!(
+            "job {job} can't end: its shim died, and /proc hides processes from the agent. It ends what is left once it sees all: sudo \
+             mount -o remount,hidepid=0 /proc"
+        );
+    }
+    if *why == Why::Spared {
+        let named = if name.is_empty() { pid.to_string() } else { format!("{name} ({pid})") };
+        return format!(
+            "job {job} can't end: its process {named} runs as another user, and the agent may not kill it: sudo kill -KILL {pid}"
+        );
+    }
     if let Some(file) = thaws {
         return format!(
             "job {job} can't end: its process {name} ({pid}) has been frozen for {}, and ends once it is thawed: echo THAWED > {}",
@@ -133,11 +166,19 @@ fn sentence(job: u64, process: &Process) -> String {
     )
 }
 
-/// The process's children. The main thread's list is complete, since a shim forks only from that thread, and orphans
-/// are added to it.
-fn children(proc: &Path, of: i32) -> Vec<i32> {
-    let text = fs::read_to_string(proc.join(format!("{of}/task/{of}/children"))).unwrap_or_default();
-    text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect()
+fn in_the_way(proc: &Path, Obstacle { remains, job }: Obstacle) -> Option<Process> {
+    let (why, pid) = match remains {
+        Remains::Killed(pid) => return undying(proc, pid).map(|process| Process { job, ..process }),
+        Remains::Spared(pid) => (Why::Spared, pid),
+        Remains::Hidden => (Why::Hidden, 0),
+        Remains::Unknown => return None,
+    };
+    // The last search may lie a minute back, and a line that kills must not name a number that is free again.
+    if rustix::process::Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) != Err(Errno::PERM)) {
+        return None;
+    }
+    let name = fs::read_to_string(proc.join(format!("{pid}/comm"))).unwrap_or_default().trim_end().to_owned();
+    Some(Process { why, job, pid, name, place: None, thaws: None, since: Instant::now() })
 }
 
 /// Returns the process if it was killed or is ending but still exists.
@@ -159,7 +200,15 @@ fn undying(proc: &Path, pid: i32) -> Option<Process> {
         None => place,
     };
     let thaws = if place.as_deref() == Some(REFRIGERATOR) { freezer(&hanging) } else { None };
-    Some(Process { pid, name: field(&status, "Name")?.to_owned(), place, thaws, since: Instant::now() })
+    Some(Process {
+        why: Why::Hangs,
+        job: None,
+        pid,
+        name: field(&status, "Name")?.to_owned(),
+        place,
+        thaws,
+        since: Instant::now(),
+    })
 }
 
 /// The file by which the group is thawed that freezes this process. A group also freezes all groups below it.
@@ -227,10 +276,20 @@ mod tests {
     #[test]
     fn a_frozen_process_is_told_with_what_thaws_it() {
         let (place, thaws) = (Some(REFRIGERATOR.to_owned()), Some("/g/freezer.state".into()));
-        let frozen = Process { pid: 12, name: "sh".into(), place, thaws, since: Instant::now() };
+        let frozen =
+            Process { why: Why::Hangs, job: None, pid: 12, name: "sh".into(), place, thaws, since: Instant::now() };
         let told = sentence(107, &frozen);
         assert!(told.ends_with("ends once it is thawed: echo THAWED > /g/freezer.state"), "{told}");
         assert_eq!(freezer(Path::new("/no/such/process")), None);
+    }
+
+    #[test]
+    fn what_hangs_after_the_death_of_its_shim_is_told_by_the_job_of_its_record() {
+        let (proc, undying) = (proc(&[(12, KILLED)]), Undying::default());
+        undying.look(&[], &[(7, Obstacle { remains: Remains::Killed(12), job: Some(3) })], proc.path());
+        lock(&undying.found).values_mut().for_each(|process| process.since -= HANGS);
+        let told = undying.told(|_| None).unwrap();
+        assert!(told.starts_with("job 3 can't end: its process python3 (12) has hung"), "{told}");
     }
 
     #[test]
@@ -238,13 +297,13 @@ mod tests {
         for (status, hangs) in [(RUNS, false), (KILLED, true), (CLOSES, true), (ENDED, false)] {
             let proc = proc(&[(11, ENDED), (12, status)]);
             let undying = Undying::default();
-            undying.look(&[(7, 10)], proc.path());
+            undying.look(&[(7, 10)], &[], proc.path());
             assert_eq!(told(&undying, Duration::ZERO), None, "it may just take its time");
-            undying.look(&[(7, 10)], proc.path());
+            undying.look(&[(7, 10)], &[], proc.path());
             let wanted =
                 "job 107 can't end: its process python3 (12) has hung in the kernel for 40 s, in percpu_rwsem_wait";
             assert_eq!(told(&undying, Duration::from_secs(40)).as_deref(), hangs.then_some(wanted), "{status}");
-            undying.look(&[], proc.path());
+            undying.look(&[], &[], proc.path());
             assert_eq!(told(&undying, Duration::from_secs(40)), None, "gone");
         }
     }

@@ -16,7 +16,7 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::inside::Container;
 use super::record::{self, Containment, is_gone};
-use super::{groups, limits};
+use super::{groups, hidden, limits};
 
 /// How many times in a row to look for new descendants.
 const LOOKS: usize = 100;
@@ -97,14 +97,15 @@ pub fn is_init(pid: Pid) -> bool {
 }
 
 /// Sends SIGKILL to every process of the rank that can be found. The caller repeats it until no child is left.
-pub fn kill_all(containment: &Containment, group: Option<Pid>) {
+/// Returns a process that this one may not kill, where no namespace gives it another number than the agent knows.
+pub fn kill_all(containment: &Containment, group: Option<Pid>) -> Option<i32> {
     let me = Pid::this();
     let everything = Pid::from_raw(-1);
     let in_namespace = matches!(containment, Containment::PidNamespace { .. });
     if in_namespace && is_init(me) {
         // -1 means every other process in the namespace, and none outside it.
         let _ = kill(everything, Signal::SIGKILL);
-        return;
+        return None;
     }
     if let Containment::Cgroup(path) = containment {
         let _ = fs::write(path.join("cgroup.kill"), "1");
@@ -114,19 +115,39 @@ pub fn kill_all(containment: &Containment, group: Option<Pid>) {
     }
     // Processes may be started during the search, so it is repeated until it finds none.
     let mut known = BTreeSet::new();
+    let mut spared = None;
     for _ in 0..LOOKS {
-        let fresh: Vec<i32> = descendants(me.as_raw()).into_iter().filter(|pid| known.insert(*pid)).collect();
+        // What /proc does not list (`hidepid`) is still named as a child, once all above it are dead.
+        let found = descendants(me.as_raw()).into_iter().chain(children(Path::new(record::PROC), me.as_raw()));
+        let fresh: Vec<i32> = found.filter(|pid| known.insert(*pid)).collect();
         if fresh.is_empty() {
-            return;
+            return spared.filter(|_| !in_namespace);
         }
-        for pid in fresh {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
+        spared = spared.or(kill_each(&fresh));
     }
     if in_namespace {
         // The rank starts processes faster than they are found: kill the attempt's other ranks with it.
         let _ = kill(everything, Signal::SIGKILL);
     }
+    spared.filter(|_| !in_namespace)
+}
+
+/// Returns the first one that this process may not kill.
+fn kill_each(pids: &[i32]) -> Option<i32> {
+    let mut spared = None;
+    for pid in pids {
+        if kill(Pid::from_raw(*pid), Signal::SIGKILL) == Err(Errno::EPERM) {
+            spared.get_or_insert(*pid);
+        }
+    }
+    spared
+}
+
+/// A shim's children. The main thread's list is complete, since a shim forks only from that thread, and orphans are added
+/// to it.
+pub fn children(proc: &Path, of: i32) -> Vec<i32> {
+    let text = fs::read_to_string(proc.join(format!("{of}/task/{of}/children"))).unwrap_or_default();
+    text.split_ascii_whitespace().filter_map(|pid| pid.parse().ok()).collect()
 }
 
 /// Removes the control group; call it after the last process is gone.
@@ -202,23 +223,35 @@ fn parent(pid: i32) -> Option<i32> {
     stat.rsplit(')').next()?.split_ascii_whitespace().nth(1)?.parse().ok()
 }
 
-/// Kills what is left of a rank whose shim is gone, and with it what is left of its attempt; true = the search worked and
-/// found nothing. Then the control groups that held the rank to its limits go, too.
-pub fn sweep(containment: &Containment, rank_dir: &Path) -> bool {
-    let is_clean = kill_left(containment, rank_dir.parent().unwrap_or(rank_dir));
-    if is_clean {
-        limits::dissolve(rank_dir);
-    }
-    is_clean
+/// Why a rank does not count as dead yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Remains {
+    /// This process was killed, and may take its time.
+    Killed(i32),
+    /// This process belongs to another user, as after `sudo`.
+    Spared(i32),
+    /// None was found, but /proc does not show all.
+    Hidden,
+    /// Processes without a known number are left, or the search failed.
+    Unknown,
+}
+
+/// Kills what is left of a rank whose shim is gone, and with it what is left of its attempt; `Ok` = the search could see
+/// all processes, and found none. Then the control groups that held the rank to its limits go, too.
+pub fn sweep(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> {
+    kill_left(containment, rank_dir)?;
+    limits::dissolve(rank_dir);
+    Ok(())
 }
 
 /// In a PID namespace the kernel kills everything once init is dead.
-fn kill_left(containment: &Containment, attempt: &Path) -> bool {
+fn kill_left(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> {
+    let attempt = rank_dir.parent().unwrap_or(rank_dir);
     match containment {
         Containment::PidNamespace { .. } => match record::Pid::read_as(attempt, record::INIT) {
-            Ok(init) => init.kill(),
+            Ok(init) => init.kill().then_some(()).ok_or(Remains::Killed(init.number)),
             // No shared init: each rank's shim was init of its own namespace.
-            Err(error) if is_gone(&error) => true,
+            Err(error) if is_gone(&error) => Ok(()),
             Err(_) => kill_named(attempt),
         },
         Containment::Cgroup(path) => {
@@ -229,18 +262,33 @@ fn kill_left(containment: &Containment, attempt: &Path) -> bool {
                 let _ = fs::write(path.join("cgroup.kill"), "1");
             }
             // Login sessions, systemd and container runtimes move processes into groups of their own.
-            kill_named(attempt) && empty
+            kill_named(attempt)?;
+            if empty { has_seen_all(rank_dir) } else { Err(Remains::Unknown) }
         }
-        Containment::Weak => kill_named(attempt),
+        Containment::Weak => kill_named(attempt).and_then(|()| has_seen_all(rank_dir)),
     }
 }
 
-fn kill_named(attempt: &Path) -> bool {
-    let Ok(left) = processes_of(attempt) else { return false };
-    for pid in &left {
-        let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
+fn kill_named(attempt: &Path) -> Result<(), Remains> {
+    let left = processes_of(attempt).map_err(|_| Remains::Unknown)?;
+    let spared = kill_each(&left).map(Remains::Spared);
+    spared.or(left.first().copied().map(Remains::Killed)).map_or(Ok(()), Err)
+}
+
+/// Called after a search that found nothing. A whole search is noted, since each start of an agent searches again, and
+/// /proc may hide processes by then.
+fn has_seen_all(rank_dir: &Path) -> Result<(), Remains> {
+    let note = rank_dir.join(record::SWEPT);
+    if note.exists() {
+        return Ok(());
     }
-    left.is_empty()
+    if hidden::are_some() {
+        return Err(Remains::Hidden);
+    }
+    // /proc may have begun to show all only during the search.
+    kill_named(rank_dir.parent().unwrap_or(rank_dir))?;
+    let _ = fs::write(note, "");
+    Ok(())
 }
 
 /// The variable that names an attempt's directory, which is unique among all agents of a machine; a token is not.

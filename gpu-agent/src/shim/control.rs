@@ -12,7 +12,7 @@ use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
-use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+use rustix::mm::{MapFlags, ProtFlags, mlock, mmap, munmap};
 
 const BYTES: usize = 4096;
 const MAGIC: u64 = 0x0001_4c52_5443_5241; // "ARCTRL", version 1
@@ -27,11 +27,13 @@ struct Page {
     /// Length of `held`; 0 = empty.
     held_bytes: AtomicU64,
     held: [AtomicU8; HELD_BYTES],
+    /// Number of a process that the shim may not kill; 0 = none.
+    spared: AtomicU64,
     /// Time limit of the rank in ms, plus one; 0 = the limit in the rank's spec holds.
     limit: AtomicU64,
 }
 
-const HELD_BYTES: usize = BYTES - 7 * size_of::<u64>();
+const HELD_BYTES: usize = BYTES - 8 * size_of::<u64>();
 const _: () = assert!(size_of::<Page>() == BYTES);
 
 const UNIQUE: usize = 16;
@@ -123,6 +125,24 @@ impl Control {
     fn page(&self) -> &Page {
         // SAFETY: mapped for the life of self; every bit pattern is a valid Page.
         unsafe { self.page.as_ref() }
+    }
+
+    /// Keeps the page from being dropped, where that is permitted: reading it then needs no disk.
+    pub fn keep_in_memory(&self) {
+        // SAFETY: the mapping of `map`, whose content this does not change.
+        let _ = unsafe { mlock(self.page.as_ptr().cast(), BYTES) };
+    }
+
+    /// A process of the rank that its shim last tried to kill, and may not.
+    pub fn spared(&self) -> Option<i32> {
+        i32::try_from(self.page().spared.load(Ordering::Acquire)).ok().filter(|pid| *pid > 0)
+    }
+
+    /// Stores nothing if it stands there already: a store may wait for the disk.
+    pub fn set_spared(&self, pid: Option<i32>) {
+        if self.spared() != pid {
+            self.page().spared.store(pid.map_or(0, |pid| pid as u64), Ordering::Release);
+        }
     }
 
     /// When every process of this rank is killed, in ms of CLOCK_BOOTTIME.

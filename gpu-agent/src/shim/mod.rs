@@ -4,9 +4,10 @@
 //!
 //! It decides nothing about leases ([`watch`] is its whole policy) and uses no network: the agent writes into a shared
 //! page ([`control`]) and reads the exit record. It must start within a millisecond or two, so it has no async runtime,
-//! and only one thread besides the first, for the output.
+//! and few threads besides the first: for the output, and the [`backstop`] of the deadline.
 
 mod attached;
+pub mod backstop;
 pub mod command;
 pub mod contain;
 pub mod control;
@@ -18,6 +19,7 @@ pub mod file_size;
 mod gauge;
 pub mod glance;
 pub mod groups;
+mod hidden;
 pub mod inside;
 pub mod limits;
 pub mod memory;
@@ -40,6 +42,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
+use nix::sys::prctl;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
@@ -48,6 +51,11 @@ use crate::clock;
 use crate::discovery::cuda;
 use inside::Container;
 use record::Containment;
+
+/// The running program, by which an agent starts shims.
+pub const OWN: &str = "/proc/self/exe";
+/// Where it finds a copy of that in memory (`agent::resident`).
+pub const COPIES: &str = "/proc/self/fd";
 
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
 pub const PROBE: &str = "--probe";
@@ -60,6 +68,10 @@ pub const AWAKE: &str = "--awake";
 /// waits at the barrier, or could not be started; DIR then holds the result. For a step ([`steps`]) it returns when that
 /// has ended. Must be called before any thread is made, since it forks.
 pub fn main(args: &[OsString]) -> i32 {
+    if std::env::args_os().next().is_some_and(|program| Path::new(&program).starts_with(COPIES)) {
+        // Agents of all releases know shims by the name that [`OWN`] gives them.
+        let _ = prctl::set_name(c"exe");
+    }
     let args = match args {
         [flag, args @ ..] if flag == AWAKE => {
             clock::count_time_awake();

@@ -23,6 +23,8 @@ pub const PID: &str = "pid";
 pub const INIT: &str = "init";
 /// In an attempt's directory where no PID namespace holds its processes: its path at the start, by which they are marked.
 pub const PLACE: &str = "place";
+/// In a rank's directory: its shim died, and a search that could see all processes found none of it.
+pub const SWEPT: &str = "swept";
 pub const GO: &str = "go";
 pub const EXIT: &str = "exit";
 pub const LOG: &str = "log";

@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Sender, channel};
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use nix::unistd::{ForkResult, Pid, fork, setsid};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
 
+use super::backstop::{Alarm, Deadline};
 use super::control::{Control, Phase};
 use super::gauge::Gauge;
 use super::inside::Container;
@@ -135,7 +137,10 @@ enum Writer {
 struct Shim {
     dir: PathBuf,
     spec: Spec,
-    control: Control,
+    control: Arc<Control>,
+    deadline: Deadline,
+    /// `None` = the kernel refused it; the agent then continues a shim that was stopped.
+    alarm: Option<Alarm>,
     watch: Watch,
     signals: SignalFd,
     timer: OwnedFd,
@@ -152,8 +157,6 @@ struct Shim {
     saving: Option<Saving>,
     /// Names of processes that were alive when the rank's own process ended.
     left: Vec<String>,
-    /// The latest deadline that arrived by a signal ([`told`]).
-    told_deadline: u64,
     /// [`memory::killed`] before the rank's start.
     killed_before: Option<u64>,
     /// From the rank's start until its end.
@@ -175,8 +178,11 @@ impl Shim {
             mask.add(signal);
         }
         mask.thread_block()?;
+        let control = Arc::new(Control::open(&dir.join(record::CONTROL))?);
         Ok(Self {
-            control: Control::open(&dir.join(record::CONTROL))?,
+            deadline: Deadline::of(control.clone()),
+            control,
+            alarm: Alarm::new().ok(),
             watch: Watch::new(spec.grace_ms, spec.limit_ms).warn(spec.warning),
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
             timer: timerfd_create(clock::of_timers(), TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
@@ -191,7 +197,6 @@ impl Shim {
             files: None,
             saving: None,
             left: Vec::new(),
-            told_deadline: 0,
             killed_before: memory::killed(),
             gauge: None,
             steps: Steps::open(dir),
@@ -210,12 +215,18 @@ impl Shim {
             if self.gauge.as_mut().is_some_and(Gauge::look_if_due) {
                 self.note(&memory::told_limit(self.spec.limits.mem_mib));
             }
-            for seen in self.reap()? {
+            let ended = self.reap()?;
+            if self.deadline.is_enforced() {
+                // What has ended since the look at the page did not end by itself.
+                self.step(self.page())?;
+            }
+            for seen in ended {
                 self.step(seen)?;
             }
             let Some(mut at) = self.watch.next_wake() else {
                 return Ok(());
             };
+            self.set_alarm(at);
             self.saving.take_if(|saving| !self.watch.is_in_grace() || !saving.goes_on());
             if self.saving.is_some() {
                 at = at.min(boot_ms() + saving::LOOK_MS);
@@ -232,14 +243,19 @@ impl Shim {
     }
 
     fn page(&self) -> Seen {
-        let deadline = self.control.deadline().max(self.told_deadline);
-        Seen::Page { deadline, stop: self.control.stop(), open: self.control.is_open() }
+        Seen::Page { deadline: self.deadline.at(), stop: self.control.stop(), open: self.control.is_open() }
+    }
+
+    fn set_alarm(&mut self, wake: u64) {
+        if let Some(alarm) = &mut self.alarm {
+            alarm.set(wake);
+        }
     }
 
     /// Handles signals to the shim itself, except the wakes.
     fn take_signals(&mut self) -> io::Result<()> {
         while let Ok(Some(info)) = self.signals.read_signal() {
-            self.told_deadline = self.told_deadline.max(told::deadline(&info).unwrap_or(0));
+            self.deadline.tell(told::deadline(&info).unwrap_or(0));
             let signal = info.ssi_signo as i32;
             if signal != Signal::SIGCHLD as i32 && signal != Signal::SIGUSR1 as i32 {
                 self.step(Seen::Signalled)?;
@@ -254,7 +270,7 @@ impl Shim {
                 Do::Start => self.start()?,
                 Do::Signal(signal) => self.signal(signal),
                 Do::Warn(signal) => self.warn(signal),
-                Do::KillAll => contain::kill_all(&self.spec.containment, self.rank),
+                Do::KillAll => self.control.set_spared(contain::kill_all(&self.spec.containment, self.rank)),
                 Do::Record(outcome) => self.finish(outcome)?,
             }
         }
@@ -275,6 +291,7 @@ impl Shim {
             ));
         }
         let gauge = Gauge::new(limits.mem_mib, &held);
+        self.set_alarm(self.deadline.at());
         let started = match self.spec.terminal {
             true => {
                 self.start_on_terminal(&held).map(|(starting, session)| (starting, Writer::Terminal(Box::new(session))))
@@ -291,6 +308,10 @@ impl Shim {
         self.gauge = Some(gauge);
         self.rank = Some(starting.pid);
         self.starting = Some(starting);
+        if let Err(error) = self.deadline.enforce(self.spec.containment.clone()) {
+            contain::kill_all(&self.spec.containment, self.rank);
+            return self.fail(Failure::of_node(format!("a thread for its deadline: {error}")));
+        }
         let grace = Duration::from_millis(self.spec.grace_ms);
         let output = match writer {
             Writer::Pipes(Sources { log: reader, files }) => {
@@ -407,7 +428,7 @@ impl Shim {
         while let Err(error) = ended(&outcome).write(&self.dir) {
             Held::put(outcome.clone(), &error, &self.control);
             let removed = error.kind() == io::ErrorKind::NotFound;
-            if removed || boot_ms() >= self.control.deadline().max(self.told_deadline) {
+            if removed || boot_ms() >= self.deadline.at() {
                 return if self.control.held().is_some() { Ok(()) } else { Err(error) };
             }
             std::thread::sleep(RECORD_RETRY);
@@ -493,9 +514,7 @@ impl Shim {
 
     /// Sleeps until `at`, a signal, or a wake by the agent.
     fn sleep_until(&mut self, at: u64) -> io::Result<()> {
-        let at = clock::for_timers(at.saturating_sub(leap::ms())).max(1);
-        let value = Timespec { tv_sec: (at / 1_000) as i64, tv_nsec: (at % 1_000 * 1_000_000) as i64 };
-        let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: value };
+        let once = Itimerspec { it_interval: Timespec { tv_sec: 0, tv_nsec: 0 }, it_value: clock::timespec(at) };
         timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once)?;
         let mut fds = vec![
             PollFd::from_borrowed_fd(self.signals.as_fd(), PollFlags::IN),

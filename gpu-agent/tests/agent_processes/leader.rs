@@ -29,6 +29,8 @@ pub struct State {
     /// The newest heartbeat's.
     pub remark: String,
     pub muted: bool,
+    pub takes_no_reports: bool,
+    pub reports_refused: u64,
     pub supersede: bool,
     /// Generation of the cluster, at least 1.
     pub generation: u32,
@@ -249,6 +251,10 @@ impl Agents for Leader {
     }
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
+        if self.state().takes_no_reports {
+            self.state().reports_refused += 1;
+            return Err(proto::error::refusal(proto::reason::STOPPING, "it is gone"));
+        }
         let items = request.into_inner().items;
         let refusals = vec![String::new(); items.len()];
         self.state().reports.extend(items);

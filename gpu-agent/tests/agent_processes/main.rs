@@ -11,6 +11,7 @@ mod disks;
 mod frameworks;
 mod frozen;
 mod health;
+mod hindered;
 mod inherited;
 mod lacks;
 mod leader;
@@ -63,6 +64,7 @@ fn main() -> ExitCode {
         leases::TESTS,
         disks::TESTS,
         frozen::TESTS,
+        hindered::TESTS,
         shared::TESTS,
         starts::TESTS,
         commands::TESTS,

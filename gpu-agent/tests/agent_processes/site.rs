@@ -301,6 +301,7 @@ pub fn agent_main(args: &[String]) -> i32 {
                     unsafe { nix::sys::signal::signal(ignored, SigHandler::SigIgn) }.unwrap();
                 }
             }
+            "no_timers" => setrlimit(Resource::Sigpending, Rlimit { current: Some(0), maximum: Some(0) }).unwrap(),
             "spared" => std::fs::write("/proc/self/oom_score_adj", "-500").unwrap(),
             "weak" => options.containment = Some(Containment::Weak),
             "cgroup" => {

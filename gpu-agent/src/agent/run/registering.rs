@@ -9,7 +9,7 @@ use crate::agent::admission;
 use crate::agent::containers::{Kind, LABEL};
 use crate::agent::core::{Event, Listing};
 use crate::agent::session::{another_cluster, is_final, is_removed, with_advice};
-use crate::agent::{Error, Left};
+use crate::agent::{Error, Left, ages};
 
 /// A registration with more labels is refused.
 const LABELS: usize = 32;
@@ -37,7 +37,7 @@ impl Agent {
         let (membership, name) = (self.identity.membership.clone(), self.facts.name.clone());
         let dir = self.identity.dir.clone();
         tokio::spawn(async move {
-            let event = match client.register(request).await {
+            let event = match ages::register(&client, request).await {
                 Ok(reply) if reply.incarnation < generation => {
                     let leader = client.leader().unwrap_or_default();
                     client.found_silent(&leader);

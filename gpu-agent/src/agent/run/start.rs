@@ -52,9 +52,10 @@ use crate::agent::shims::Shims;
 use crate::agent::turnover::Turnover;
 use crate::agent::undying::Undying;
 use crate::agent::writer::{self, Writer};
-use crate::agent::{Error, Options, environment, inventory, program, rights, service, unseen};
+use crate::agent::{Error, Options, environment, inventory, program, resident, rights, service, unseen};
 use crate::clock;
 use crate::discovery::GpuBackend;
+use crate::shim::backstop::Alarm;
 use crate::shim::record::Containment;
 use crate::shim::{self, cpu_time, descriptors, memory};
 
@@ -67,6 +68,14 @@ impl Agent {
         let is_open = options.ca.is_none() && admission::kept(&options.dir)?.is_none();
         if is_open {
             check_exposure(&options)?;
+        }
+        resident::keep_near(&mut options.shim);
+        if let Err(error) = Alarm::new() {
+            tracing::warn!(
+                %error,
+                "the kernel gives this agent no timers: if it dies while a shim is stopped, that job may run beyond its lease. Raise \
+                 ulimit -i (LimitSIGPENDING in a unit), and allow timer_create"
+            );
         }
         descriptors::raise();
         memory::spare();
@@ -549,8 +558,8 @@ async fn serve_logs(
     tls: Option<Tls>,
 ) -> Result<(SocketAddr, ClusterTime), Error> {
     let what = format!("--listen {}", options.listen);
-    let listener =
-        TcpListener::bind(options.listen).await.map_err(names::not_bound).map_err(Error::io(what.clone()))?;
+    let listener = TcpListener::bind(options.listen).await.map_err(|error| names::not_bound(options.listen, error));
+    let listener = listener.map_err(Error::io(what.clone()))?;
     let address = listener.local_addr().map_err(Error::io(what))?;
     let cluster = move || cluster.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
     let identity = v1::IdentifyReply {

@@ -1,0 +1,47 @@
+//! Calls that tell how long ago ranks started or ended. The client repeats a call for many seconds while no leader answers,
+//! so each repetition adds the time that has passed.
+
+use proto::client::MAX_MESSAGE;
+use proto::v1::agents_client::AgentsClient;
+use proto::v1::report_item::What;
+use proto::{Client, Error, v1};
+
+use crate::clock::boot_ms;
+
+pub async fn report(client: &Client, request: v1::ReportRequest) -> Result<v1::ReportReply, Error> {
+    let made = boot_ms();
+    let call = client.leader_call(|transport| {
+        let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
+        for what in request.items.iter_mut().filter_map(|item| item.what.as_mut()) {
+            match what {
+                What::Started(started) => add(&mut started.started_ago_ms, passed),
+                What::Exited(exited) => age(&mut exited.exits, passed),
+                _ => {}
+            }
+        }
+        async move { AgentsClient::new(transport).max_decoding_message_size(MAX_MESSAGE).report(request).await }
+    });
+    call.await
+}
+
+pub async fn register(client: &Client, request: v1::RegisterRequest) -> Result<v1::RegisterReply, Error> {
+    let made = boot_ms();
+    let call = client.leader_call(|transport| {
+        let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
+        request.finished.iter_mut().for_each(|part| age(&mut part.exits, passed));
+        async move { AgentsClient::new(transport).max_decoding_message_size(MAX_MESSAGE).register(request).await }
+    });
+    call.await
+}
+
+/// Makes exits older by `passed` ms.
+pub fn age(exits: &mut [v1::RankExit], passed: u64) {
+    exits.iter_mut().for_each(|exit| add(&mut exit.ended_ago_ms, passed));
+}
+
+/// 0 = not known, and stays so.
+fn add(ago_ms: &mut u64, passed: u64) {
+    if *ago_ms > 0 {
+        *ago_ms += passed;
+    }
+}
