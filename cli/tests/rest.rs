@@ -55,16 +55,26 @@ fn output_files_and_tasks_come_through_a_replica() {
         assert!(told.starts_with(wanted), "{asked}: {told}");
     }
 
-    let sweep = json!({ "command": ["echo"], "items": ["a\nb", { "lr": 0.1 }, 3], "hold": true });
-    let id = sent(&cluster, "POST /v1/jobs", &sweep, 201)["id"].as_u64().expect("an id");
+    // Neither number would come back from a double that is read in haste.
+    let (lr, seed) = ("1.8851465981286194e-05", "243799254704924441050048792905230269161");
+    let item = format!("{{\"lr\": {lr},\r\n\"seed\": {seed}}}");
+    let sweep = format!(r#"{{"command": ["echo"], "items": ["a\nb", {item}, 3], "hold": true}}"#);
+    let answer: Value = serde_json::from_str(&ask(&cluster, "POST /v1/jobs", &sweep, 201)).expect("JSON");
+    let id = answer["id"].as_u64().expect("an id");
     let array = format!("/v1/jobs/{id}");
     sent(&cluster, &format!("POST {array}/cancel-tasks"), &json!({ "indexes": [[2, 2]] }), 204);
     ask(&cluster, &format!("POST {array}/release"), "", 204);
     cluster.until_state(&id.to_string(), "CANCELLED");
     assert_eq!(get(&cluster, &format!("{array}/tasks?outcome=SUCCEEDED"))["indexes"], json!([[0, 1]]));
-    for (index, wanted) in [(0, "a\nb\n"), (1, "--lr=0.1\n")] {
+    for (index, wanted) in [(0, "a\nb\n".to_owned()), (1, format!("--lr={lr} --seed={seed}\n"))] {
         let task = get(&cluster, &format!("{array}/tasks/{index}"));
         assert_eq!(ask(&cluster, &format!("GET /v1/jobs/{}/logs", task["id"]), "", 200), wanted);
+    }
+    let again = sent(&cluster, &format!("POST {array}/resubmit"), &json!({ "indexes": [[1, 1]] }), 201);
+    for task in [format!("{id}_1"), format!("{}_1", again["submitted"][0])] {
+        let shown = cluster.json(&["show", &task]);
+        assert_eq!(shown["array"]["item_json"], item.replace("\r\n", "  "));
+        assert_eq!(shown["array"]["item"]["lr"].as_f64(), lr.parse().ok());
     }
     let listed = get(&cluster, &format!("/v1/jobs?jobs={id}&state=SUCCEEDED"));
     assert_eq!(listed["jobs"].as_array().map(Vec::len), Some(2), "{listed:#}");

@@ -104,6 +104,18 @@ def test_a_sweep_is_updated_found_and_run_again(cluster: Cluster) -> None:
     assert (again.task(1).item(), again.wait(SOON)["limit_ms"], again.ended_tasks()) == ({"lr": 0.01}, 10_800_000, [1])
 
 
+def test_items_reach_their_tasks_and_come_back_as_they_are(cluster: Cluster) -> None:
+    items = [{"lr": 1.8851465981286194e-05, "seed": 2**127 + 1, "name": "grün"}, None, "7"]
+    job = cluster.submit(["sh", "-c", "printenv ARES_TASK_ITEM"], items=items)
+    job.wait(SOON)
+    (again,) = job.resubmit(indexes=[0])
+    assert [job.task(index).item() for index in range(3)] == items
+    assert again.task(0).item() == items[0]
+    wanted = f'{{"lr":1.8851465981286194e-05,"seed":{2**127 + 1},"name":"grün"}}\n'
+    assert list(job.task(0).logs()) == list(again.task(0).logs(follow=True)) == [wanted]
+    again.wait(SOON)
+
+
 def test_options_are_read_as_people_write_them() -> None:
     begin = datetime(2030, 1, 2, 3, tzinfo=timezone.utc)
     read = _options.fields({"time_limit": timedelta(hours=1), "mem": "1.5G", "array": range(10), "begin": begin})

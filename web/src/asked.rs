@@ -33,6 +33,8 @@ pub(crate) struct Asked {
     /// Those of the path and the query, by name.
     pub(crate) parameters: Value,
     pub(crate) body: Value,
+    /// The body as it was written, for values that must stay so.
+    pub(crate) text: String,
     pub(crate) headers: HeaderMap,
     /// The caller as proven, or else as stated.
     pub(crate) user: String,
@@ -125,14 +127,18 @@ pub(crate) fn decoded(text: &str) -> String {
     percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
-/// Reads the body if the operation takes one; null otherwise.
-pub(crate) async fn body(operation: &'static Value, headers: &HeaderMap, body: Body) -> Result<Value, Problem> {
+/// Reads the body and its text if the operation takes one; null otherwise.
+pub(crate) async fn body(
+    operation: &'static Value,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<(Value, String), Problem> {
     let schema = &operation["requestBody"]["content"][JSON]["schema"];
     if schema.is_null() {
-        return Ok(Value::Null);
+        return Ok((Value::Null, String::new()));
     }
     if operation["requestBody"]["required"] != true && http_body::Body::is_end_stream(&body) {
-        return Ok(Value::Object(Map::new()));
+        return Ok((Value::Object(Map::new()), "{}".to_owned()));
     }
     check_kind(headers)?;
     let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
@@ -148,14 +154,15 @@ pub(crate) async fn body(operation: &'static Value, headers: &HeaderMap, body: B
         true => too_large(&format!("more than {BODY_BYTES} bytes")),
         false => Problem::of_request(format!("the body broke off: {error}")),
     })?;
-    let mut value = parsed(&read.to_bytes()).map_err(|what| Problem::of_field("body", what))?;
+    let bytes = read.to_bytes();
+    let (mut value, text) = parsed(&bytes).map_err(|what| Problem::of_field("body", what))?;
     schema::make_integers(&mut value, schema);
     let mut faults = Vec::new();
     schema::check(&value, schema, "", &mut faults);
-    if faults.is_empty() { Ok(value) } else { Err(Problem::of_fields(faults)) }
+    if faults.is_empty() { Ok((value, text.to_owned())) } else { Err(Problem::of_fields(faults)) }
 }
 
-fn parsed(bytes: &[u8]) -> Result<Value, String> {
+fn parsed(bytes: &[u8]) -> Result<(Value, &str), String> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let at = error.valid_up_to();
         format!("byte {at} is {:#04x}; it takes JSON in UTF-8", bytes[at])
@@ -164,7 +171,9 @@ fn parsed(bytes: &[u8]) -> Result<Value, String> {
     match text.trim_start_matches('\u{feff}').trim_end() {
         "" => Err("it is empty; it takes a JSON object".to_owned()),
         text if text.contains('\0') => Err("it has the byte 0, as UTF-16 does; it takes JSON in UTF-8".to_owned()),
-        text => serde_json::from_str(text).map_err(|error| format!("it is no JSON: {error}")),
+        text => {
+            serde_json::from_str(text).map(|value| (value, text)).map_err(|error| format!("it is no JSON: {error}"))
+        }
     }
 }
 
@@ -223,7 +232,7 @@ mod tests {
 
     #[test]
     fn another_encoding_is_named() {
-        assert_eq!(parsed(b"\xef\xbb\xbf{}\r\n"), Ok(json!({})));
+        assert_eq!(parsed(b"\xef\xbb\xbf{}\r\n"), Ok((json!({}), "{}")));
         for (bytes, part) in [(&b"\"\xe4\""[..], "byte 1 is 0xe4"), (b"{\0}\0", "UTF-16"), (b" \n", "it is empty")] {
             assert!(parsed(bytes).is_err_and(|what| what.contains(part)), "{part}");
         }
@@ -237,7 +246,7 @@ mod tests {
             body(submit, &headers, Body::new(http_body_util::Full::<Bytes>::from(text))).await
         };
         let job = json!({ "command": ["true"] });
-        assert_eq!(read("application/json; charset=utf-8", job.to_string()).await.expect("it fits"), job);
+        assert_eq!(read("application/json; charset=utf-8", job.to_string()).await.expect("it fits").0, job);
         for (kind, text, status) in [
             ("text/plain", job.to_string(), StatusCode::UNSUPPORTED_MEDIA_TYPE),
             (JSON, String::new(), StatusCode::BAD_REQUEST),

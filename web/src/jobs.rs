@@ -218,7 +218,7 @@ pub(crate) async fn preview(asked: &Asked) -> Result<Response<Body>, Problem> {
 
 /// The submission that the request's body describes.
 async fn request_of(asked: &Asked) -> Result<v1::SubmitJobRequest, Problem> {
-    let submission: Submission = asked.body()?;
+    let submission = asked.body::<Submission>()?.with_items(&asked.text)?;
     asked.calls.needs_level_2(&submission.newer()).await?;
     let header = |name: &str| asked.headers.get(name).and_then(|value| value.to_str().ok());
     let mut traced = proto::trace::variables(header("traceparent"), header("tracestate"));

@@ -135,14 +135,14 @@ async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Res
     let Found { route, operation, path } = find(&parts.method, parts.uri.path())?;
     let parameters = asked::parameters(operation, &path, parts.uri.query().unwrap_or_default())?;
     asked::check_headers(operation, &parts.headers)?;
-    let body = asked::body(operation, &parts.headers, body).await?;
+    let (body, text) = asked::body(operation, &parts.headers, body).await?;
     let met = parts.extensions.get::<Met>();
     let stated = || parts.headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()));
     let user = common.host.name_of(met, &parts.headers);
     let user = user.unwrap_or_else(|| stated().unwrap_or_default().into_owned());
     let calls = Calls::new(inside, met.cloned(), &parts.headers);
     let site = guard::site(&parts);
-    let asked = Asked { calls, parameters, body, headers: parts.headers, user };
+    let asked = Asked { calls, parameters, body, text, headers: parts.headers, user };
     match route {
         Route::ListJobs => jobs::list(&asked).await,
         Route::SubmitJob => jobs::submit(&asked).await,

@@ -2,9 +2,11 @@
 
 use std::collections::HashMap;
 
+use proto::json::item_line;
 use proto::{reason, v1};
 use serde::Deserialize;
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::document::is_submitted;
 use crate::problem::{Fault, Problem};
@@ -52,7 +54,9 @@ pub(crate) struct Submission {
     reservation: String,
     array: Vec<(u32, u32)>,
     array_limit: u32,
-    items: Vec<Value>,
+    /// From the text of the body.
+    #[serde(skip)]
+    items: Vec<String>,
     labels: HashMap<String, String>,
     env: HashMap<String, String>,
     directory: String,
@@ -98,6 +102,18 @@ struct Mount {
 }
 
 impl Submission {
+    /// With the items of this body, as they are written there.
+    pub(crate) fn with_items(self, text: &str) -> Result<Self, Problem> {
+        #[derive(Deserialize)]
+        struct Sweep<'a> {
+            #[serde(borrow, default)]
+            items: Vec<&'a RawValue>,
+        }
+        let Sweep { items } =
+            serde_json::from_str(text).map_err(|error| Problem::of_field("items", error.to_string()))?;
+        Ok(Self { items: items.into_iter().map(item_line).collect(), ..self })
+    }
+
     /// The fields that replicas of the first release don't know.
     pub(crate) fn newer(&self) -> Vec<&'static str> {
         let newer = [
@@ -223,7 +239,7 @@ impl Submission {
         let gpu_indexes = self.is_by_index();
         let attached = v1::Attached {
             script: self.script,
-            items: self.items.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"),
+            items: self.items.join("\n"),
             json_items: !self.items.is_empty(),
             stdout: self.stdout,
             stderr: self.stderr,

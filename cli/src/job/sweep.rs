@@ -1,6 +1,7 @@
 //! Files of sweeps: a task for each line, or for each element of a JSON list.
 
 use gpu_agent::agent::item::words;
+use proto::json::item_line;
 use proto::v1;
 use serde_json::value::RawValue;
 
@@ -62,8 +63,7 @@ pub fn elements(source: &Source) -> Result<Items, Failure> {
         }
         _ => None,
     };
-    // Line breaks stand between the parts of a value alone, never in its texts.
-    let texts: Vec<String> = list.unwrap_or(values).iter().map(|value| value.get().replace('\n', " ")).collect();
+    let texts: Vec<String> = list.unwrap_or(values).into_iter().map(item_line).collect();
     all(source, texts.iter().map(String::as_str).collect(), true)
 }
 

@@ -135,9 +135,11 @@ fn job() -> v1::Job {
 fn a_job_is_printed_as_before() {
     check("job", &super::job(&job()));
     let task = v1::Job { array_job_id: 16, array_index: 5, ..job() };
-    assert_eq!(super::job(&task)["array"], json!({ "job": 16, "index": 5, "item": [1] }));
+    assert_eq!(super::job(&task)["array"], json!({ "job": 16, "index": 5, "item": [1], "item_json": "[1]" }));
+    let rate = v1::Job { item: "1.8851465981286194e-05".into(), ..task.clone() };
+    assert_eq!(super::job(&rate)["array"]["item"], 1.885_146_598_128_619_4e-5);
     let line = v1::Job { spec: None, ..task };
-    assert_eq!(super::job(&line)["array"]["item"], "[1]");
+    assert_eq!(super::job(&line)["array"], json!({ "job": 16, "index": 5, "item": "[1]", "item_json": null }));
 }
 
 #[test]

@@ -236,17 +236,23 @@ fn parent(after: &v1::After) -> Value {
     }
 }
 
-/// What a task is about: a value of a list, or a line as text.
+/// The value of a list that a task is about, as its user wrote it.
+fn item_json(job: &v1::Job) -> Option<&str> {
+    let attached = job.spec.as_ref()?.body.as_ref()?.attached.as_ref()?;
+    (attached.json_items && !job.item.is_empty()).then_some(job.item.as_str())
+}
+
+/// What a task is about: a value of a list, in which integers beyond 64 bits are rounded, or a line as text.
 fn item(job: &v1::Job) -> Value {
-    let attached = job.spec.as_ref().and_then(|spec| spec.body.as_ref()?.attached.as_ref());
-    let value = attached.filter(|attached| attached.json_items).and_then(|_| serde_json::from_str(&job.item).ok());
+    let value = item_json(job).and_then(|text| serde_json::from_str(text).ok());
     value.unwrap_or_else(|| json!(none_if_empty(&job.item)))
 }
 
 /// An array's progress, or the array of a task.
 fn array(job: &v1::Job) -> Value {
     if job.array_job_id != 0 {
-        return json!({ "job": job.array_job_id, "index": job.array_index, "item": item(job) });
+        let (item, item_json) = (item(job), item_json(job));
+        return json!({ "job": job.array_job_id, "index": job.array_index, "item": item, "item_json": item_json });
     }
     let Some(progress) = &job.array else { return Value::Null };
     json!({

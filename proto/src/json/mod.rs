@@ -7,6 +7,7 @@ mod clock;
 mod cluster;
 #[cfg(test)]
 mod golden;
+mod items;
 mod job;
 mod keys;
 mod machine;
@@ -17,6 +18,7 @@ mod why;
 
 pub use clock::Clock;
 pub use cluster::{member, replica_level, status, verified};
+pub use items::item_line;
 pub use job::{Ran, gpu_ms, gpus, job, job_that_ran, part, run_ms};
 pub use keys::{key_event, key_value, validated};
 pub use machine::{link_word, links, node};

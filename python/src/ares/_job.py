@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import json
 import math
 import os
 import tempfile
@@ -134,7 +135,9 @@ class Job:
 
     def item(self) -> Any:
         """What this task of a sweep is about: its value of `items`, or its line. None for other jobs."""
-        return (self.show()["array"] or {}).get("item")
+        array = self.show()["array"] or {}
+        # In `item` long integers are rounded.
+        return json.loads(text) if (text := array.get("item_json")) else array.get("item")
 
     def ended_tasks(self, outcome: str | None = None) -> list[int]:
         """The indexes of this array's tasks that have ended, or have ended so: "FAILED"."""

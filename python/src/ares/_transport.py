@@ -123,7 +123,9 @@ class Transport:
         body = None
         if request.body is not None:
             headers["Content-Type"] = "application/json"
-            body = json.dumps(request.body, allow_nan=False).encode()
+            # Tasks get their items as they are written here. Half a surrogate pair becomes an escape, which is refused.
+            text = json.dumps(request.body, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+            body = text.encode(errors="backslashreplace")
             if len(body) > BODY_BYTES:
                 raise TooLarge(f"the request has {len(body)} bytes; at most {BODY_BYTES}")
         return {name: value.encode() for name, value in headers.items() if value}, body

@@ -36,7 +36,8 @@ pub(super) async fn steer(visit: &Visit<'_>, id: u64, how: Steer) -> Result<Resp
     guard::check_change(visit.host, &visit.parts)?;
     let unknown = || Problem::new(StatusCode::UNAUTHORIZED, proto::reason::LOGIN_NEEDED, "a change needs a user");
     let (user, calls) = (visit.user().ok_or_else(unknown)?, visit.calls.clone());
-    let asked = Asked { calls, parameters: json!({ "id": id }), body: json!(null), headers: HeaderMap::new(), user };
+    let parameters = json!({ "id": id });
+    let asked = Asked { calls, parameters, body: json!(null), text: String::new(), headers: HeaderMap::new(), user };
     jobs::steer(&asked, how).await?;
     Ok(frame::see_other(&query::of_job(id)))
 }
