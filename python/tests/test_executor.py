@@ -27,6 +27,7 @@ from ares import (
     Executor,
     JobFailed,
     JobFuture,
+    Options,
     RemoteTraceback,
     TaskError,
     TooLarge,
@@ -225,6 +226,20 @@ def test_a_key_finds_only_the_same_calls_of_the_same_user(site: Site, pool: Exec
     assert drawn[0] == drawn[1]
     with pytest.raises(ValueError, match="1 to 128 bytes"):
         pool.map(int, [1], key="")
+
+
+def test_a_key_finds_no_results_of_other_variables_but_those_of_other_limits(cluster: Cluster) -> None:
+    def run(**options: Any) -> tuple[str | None, int]:
+        with Executor(cluster, key="env", **options) as pool:
+            future: JobFuture[Any] = pool.submit(os.getenv, "LR")
+            return future.result(SOON), future.job.id
+
+    first = run(env={"LR": "1", "A": "b"})
+    assert (first[0], run(env={"LR": "2", "A": "b"})[0]) == ("1", "2")
+    assert run(env={"A": "b", "LR": "1"}, time_limit="1h", mem="1GiB", retries=2, array_limit=3) == first
+    changed: list[dict[str, Any]] = [{}, {"image": "a"}, {"directory": "/a"}, {"python": "a"}, {"gpus": 1}]
+    assert len(set(map(_keys.setting, changed))) == len(changed)
+    assert _keys.INCIDENTAL.issubset(Options.__annotations__)
 
 
 def test_calls_that_differ_have_other_digests() -> None:

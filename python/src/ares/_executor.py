@@ -79,8 +79,9 @@ class Executor(concurrent.futures.Executor):
     A task that raises is not tried again, unless `retries` says so. One whose machine is lost starts anew.
 
     With a `key`, the same program started again takes over its earlier tasks that have succeeded or still go on, and
-    submits only the others. Calls are the same if the function's name and the arguments are, and their turn among such
-    calls. The function's code and global variables don't count: after changing what it computes, take a new key.
+    submits only the others. Calls are the same if the function's name, the arguments and their turn among such calls
+    are, and the options that may change a result, such as `env`, `image` and `gpus`. Time limit, memory and priority
+    don't count. Nor do the function's code and global variables: after changing what it computes, take a new key.
     """
 
     def __init__(
@@ -95,6 +96,8 @@ class Executor(concurrent.futures.Executor):
             raise ValueError(f"an Executor sets {taken[0]} by itself; Cluster.submit takes it")
         self.cluster = cluster or Cluster()
         self._fields = {"retries": 0, **_options.fields(options)}
+        # Without the variables of this interpreter: another environment of the same program takes over its results.
+        self._setting = _keys.setting({**self._fields, "python": python})
         if python is None and "image" not in options:
             self._fields["env"] = {**_calls.environment(), **self._fields.get("env", {})}
         self._python = python or f"python{_calls.VERSION}"
@@ -249,7 +252,7 @@ class Executor(concurrent.futures.Executor):
 
     def _known(self, key: str, calls: object, *, is_own: bool) -> tuple[_keys.Earlier, str]:
         """The jobs that have the key, and the name of these calls among them. `is_own`: it is the executor's key."""
-        name = _keys.digest((key, calls))
+        name = _keys.digest((key, self._setting, calls))
         if not is_own:
             return _keys.Earlier(self.cluster, key), name
         with self._keyed:

@@ -10,9 +10,10 @@ import collections
 import contextlib
 import hashlib
 import io
+import json
 import pickle
 import sys
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from types import CodeType, FunctionType, ModuleType
@@ -33,6 +34,14 @@ KEY_BYTES = 128
 LOOKS_BACK = timedelta(days=30)
 LIVE = ("PENDING", "STARTING", "RUNNING", "RETRYING", "PREEMPTED", "LOST")
 ENDED = ("SUCCEEDED", "FAILED", "CANCELLED", "TIMED_OUT", "SKIPPED")
+# Fields that tell when a job may run, for how long and how often, and what is told about it. All others may change a
+# result.
+INCIDENTAL = frozenset(
+    {"name", "labels", "tenant", "priority", "priority_class", "nice", "stdout", "stderr", "mail_types", "mail_user"}
+    | {"hold", "begin", "deadline", "after", "reservation", "array_limit", "exclude"}
+    | {"limit_ms", "mem_mib_per_rank", "lease_ttl_ms", "kill_grace_ms", "checkpoint_signal", "warning"}
+    | {"retries", "retry_initial_ms", "retry_max_ms", "retry_on"}
+)
 
 
 def checked(key: object) -> str:
@@ -43,6 +52,11 @@ def checked(key: object) -> str:
 
 def labels(key: str, calls: str, first: int) -> dict[str, str]:
     return {KEY: key, CALLS: f"{calls}:{first}"}
+
+
+def setting(fields: Mapping[str, object]) -> str:
+    """Those fields that may change a result, whatever their order."""
+    return json.dumps({name: it for name, it in fields.items() if it and name not in INCIDENTAL}, sort_keys=True)
 
 
 def digest(value: object) -> str:
