@@ -71,8 +71,8 @@ pub fn read(here: &Path, name: &str) -> String {
 #[test]
 fn a_batch_job_goes_through_slurms_programs() {
     let site = Site::new();
-    let lines =
-        "#SBATCH -J train --time=5 # minutes\necho $SLURM_JOB_NAME $SLURM_JOB_NODELIST $SLURM_NTASKS\nsleep 300";
+    let lines = "#SBATCH -J train --time=5 # minutes\ntrap '' TERM\n\
+                 echo $SLURM_JOB_NAME $SLURM_JOB_NODELIST $SLURM_NTASKS\nuntil [ -e go ]; do sleep 0.1; done";
     site.script("job.sh", lines);
     let told = site.out(&["sbatch", "-w", "cores", "job.sh"]);
     let job = told.strip_prefix("Submitted batch job ").expect("its id").to_owned();
@@ -85,10 +85,13 @@ fn a_batch_job_goes_through_slurms_programs() {
     site.cluster.until("it has printed", |_| !read(&site.here, &output).is_empty());
     assert_eq!(read(&site.here, &output), "train cores\n", "no number of tasks was asked for");
 
-    for _ in 0..2 {
-        assert_eq!(site.out(&["scancel", &job]), "", "the second time it may be over");
-    }
-    site.cluster.until("it is cancelled", |_| recorded() == format!("{job}|CANCELLED"));
+    assert_eq!(site.out(&["scancel", &job]), "");
+    assert_eq!(recorded(), format!("{job}|CANCELLED"), "while it ignores SIGTERM");
+    assert_ne!(site.recorded(&job, "End"), "Unknown");
+    fs::write(site.here.join("go"), "").expect("a file");
+    assert_eq!(site.out(&["scancel", &job]), "", "the second time it may be over");
+    site.cluster.until_state(&job, "CANCELLED");
+    assert_eq!(recorded(), format!("{job}|CANCELLED"));
     assert_eq!(queue("%i"), "", "an ended job is hidden");
     assert_eq!(site.out(&["squeue", "-h", "-t", "all", "-j", &job, "-o", "%t"]), "CA");
     let shown = site.out(&["scontrol", "show", "job", &job, "-o"]);

@@ -95,10 +95,11 @@ impl State {
     }
 
     /// As the accounting has it, which knows no state between: clients wait for one that is final. A job that goes back to
-    /// the queue has never failed there.
+    /// the queue has never failed there, and one that is cancelled is so at once, while its processes have their grace.
     pub fn recorded(job: &v1::Job) -> Self {
         match Self::of(job) {
             Self::Completing if ["PREEMPTED", "LOST"].contains(&job.ending.as_str()) => Self::Pending,
+            Self::Completing if job.ending == "CANCELLED" => Self::Cancelled,
             Self::Configuring | Self::Completing => Self::Running,
             state => state,
         }
@@ -181,7 +182,8 @@ mod tests {
             (job("RETRYING", ""), "PENDING", "PENDING"),
             (job("STARTING", ""), "CONFIGURING", "RUNNING"),
             (job("RUNNING", ""), "RUNNING", "RUNNING"),
-            (job("RUNNING", "CANCELLED"), "COMPLETING", "RUNNING"),
+            (job("RUNNING", "CANCELLED"), "COMPLETING", "CANCELLED"),
+            (job("RUNNING", "FAILED"), "COMPLETING", "RUNNING"),
             (job("RUNNING", "PREEMPTED"), "COMPLETING", "PENDING"),
             (ended("SUCCEEDED", "", "SUCCEEDED"), "COMPLETED", "COMPLETED"),
             (ended("CANCELLED", "", "CANCELLED"), "CANCELLED", "CANCELLED"),

@@ -94,6 +94,12 @@ fn starts(row: &Row) -> String {
     moment(row.seen.started_ms(), UNKNOWN)
 }
 
+/// A cancelled job has an end, which moves on while its processes have their grace.
+fn ends(Row { seen, .. }: &Row) -> String {
+    let is_ending = seen.state() == State::Completing && seen.recorded().has_ended();
+    moment(if is_ending { seen.now_ms } else { seen.ended_ms() }, UNKNOWN)
+}
+
 fn waited(row: &Row) -> String {
     let until = if row.seen.started_ms() > 0 { row.seen.started_ms() } else { row.seen.now_ms };
     row.own(|seen| full_span((until - seen.job.submitted_unix_ms) / 1_000))
@@ -131,7 +137,7 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("Elapsed", 10, |row| full_span(row.seen.run_s())),
     column("ElapsedRaw", 10, |row| row.seen.run_s().to_string()),
     column("Eligible", 19, |row| moment(row.seen.job.submitted_unix_ms.max(row.seen.spec.begin_unix_ms), UNKNOWN)),
-    column("End", 19, |row| moment(row.seen.ended_ms(), UNKNOWN)),
+    column("End", 19, ends),
     column("ExitCode", 8, |row| row.seen.exit_code()),
     column("Extra", 14, nothing),
     column("FailedNode", 8, nothing),

@@ -65,7 +65,7 @@ fn told(seen: &Seen) -> String {
     let state = seen.recorded();
     let head =
         format!("Job ID: {}\n{id}Cluster: {CLUSTER}\nUser: {}\nState: {}", seen.job.id, seen.job.user, state.name());
-    if !state.has_ended() {
+    if !seen.state().has_ended() {
         return format!(
             "{head}\nWARNING: Efficiency statistics can only be obtained after the job has ended.\nsstat {} tells what it uses while it runs.\n",
             seen.id()
