@@ -116,6 +116,17 @@ def test_items_reach_their_tasks_and_come_back_as_they_are(cluster: Cluster) -> 
     again.wait(SOON)
 
 
+def test_a_job_waits_for_jobs_and_their_ids(cluster: Cluster) -> None:
+    first, second = (cluster.submit(["true"], hold=True) for _ in range(2))
+    job = cluster.submit(["true"], after=[first, {"job": second, "kind": "afterany"}])
+    assert job.show()["after"] == [{"job": first.id, "kind": "afterok"}, {"job": second.id, "kind": "afterany"}]
+    job.update(after=[second.id])
+    assert job.show()["after"] == _options.fields({"after": second})["after"] == [{"job": second.id, "kind": "afterok"}]
+    with pytest.raises(TypeError, match="it takes a Job, its id"):
+        _options.fields({"after": "afterok:17"})
+    assert all(it.cancel() for it in (job, first, second))
+
+
 def test_options_are_read_as_people_write_them() -> None:
     begin = datetime(2030, 1, 2, 3, tzinfo=timezone.utc)
     read = _options.fields({"time_limit": timedelta(hours=1), "mem": "1.5G", "array": range(10), "begin": begin})

@@ -162,6 +162,16 @@ def test_futures_and_their_jobs_are_cancelled_together(cluster: Cluster) -> None
     until("no job is left", lambda: not list(cluster.jobs()))
 
 
+def test_a_number_of_workers_is_refused_with_what_there_is() -> None:
+    like_a_pool: Any = Executor
+    with pytest.raises(TypeError, match="array_limit="):
+        like_a_pool(4)
+    with pytest.raises(TypeError, match="array_limit="):
+        like_a_pool(max_workers=4)
+    with pytest.raises(TypeError, match="it takes a Cluster"):
+        like_a_pool("a:7401")
+
+
 def test_a_job_that_no_machine_can_run_is_told(cluster: Cluster) -> None:
     with Executor(cluster, gpus=1, gpu_types=["h1000"]) as pool:
         with pytest.warns(CannotRunWarning, match="h1000") as warned:

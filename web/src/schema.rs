@@ -29,11 +29,15 @@ pub(crate) fn check(value: &Value, schema: &'static Value, field: &str, faults: 
     }
     let types = types(schema);
     if !types.is_empty() && !types.iter().any(|kind| is_of(value, kind)) {
-        return refuse(field, format!("{}; it takes a value of type {}", shown(value), types.join(" or ")), faults);
+        let wanted = match schema["examples"].get(0) {
+            Some(example) => format!("such as {example}"),
+            None if types == ["boolean"] => "true or false".to_owned(),
+            None => format!("a value of type {}", types.join(" or ")),
+        };
+        return refuse(field, format!("{}; it takes {wanted}", shown(value)), faults);
     }
-    if let Some(words) = schema["enum"].as_array().filter(|words| !words.contains(value)) {
-        let words: Vec<&str> = words.iter().filter_map(Value::as_str).collect();
-        return refuse(field, format!("{}; it takes one of {}", shown(value), words.join(", ")), faults);
+    if schema["enum"].as_array().is_some_and(|words| !words.contains(value)) {
+        return refuse(field, format!("{}{}", shown(value), choice(schema)), faults);
     }
     match value {
         Value::Number(_) => bounds(value, value.as_f64(), "", ["minimum", "maximum"], schema, field, faults),
@@ -55,11 +59,17 @@ pub(crate) fn check(value: &Value, schema: &'static Value, field: &str, faults: 
     }
 }
 
+/// The end of a fault, with the words that the schema takes; empty if it takes any.
+fn choice(schema: &Value) -> String {
+    let Some(words) = schema["enum"].as_array() else { return String::new() };
+    format!("; it takes one of {}", words.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", "))
+}
+
 fn object(value: &Value, schema: &'static Value, field: &str, faults: &mut Vec<Fault>) {
     let name = |key: &str| if field.is_empty() { key.to_owned() } else { format!("{field}.{key}") };
     for key in schema["required"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         if value.get(key).is_none() {
-            refuse(&name(key), "it is missing".to_owned(), faults);
+            refuse(&name(key), format!("it is missing{}", choice(&schema["properties"][key])), faults);
         }
     }
     let (known, others) = (&schema["properties"], &schema["additionalProperties"]);
@@ -182,7 +192,8 @@ mod tests {
             "nodes": "two",
             "retries": -1,
             "begin": "tomorrow",
-            "after": [{ "kind": "later", "job": 7 }],
+            "after": [{ "kind": "later", "job": 7 }, 17, { "job": 17 }],
+            "hold": "yes",
             "gpuz": 8,
         });
         let told = faults(&wrong, "Submission");
@@ -192,11 +203,14 @@ mod tests {
             ("retries", "-1; at least 0"),
             ("begin", "\"tomorrow\"; it takes a time"),
             ("after[0].kind", "afterok, afterany"),
+            ("after[1]", r#"17; it takes such as {"job":17,"kind":"afterok"}"#),
+            ("after[2].kind", "it is missing; it takes one of afterok, afterany"),
+            ("hold", "it takes true or false"),
             ("gpuz", "no such field; did you mean gpus?"),
         ] {
             assert!(told.iter().any(|(its, what)| its == field && what.contains(part)), "{field}: {told:?}");
         }
-        assert_eq!(told.len(), 6, "{told:?}");
+        assert_eq!(told.len(), 9, "{told:?}");
         assert_eq!(faults(&json!({}), "Submission"), [("command".to_owned(), "it is missing".to_owned())]);
         assert_eq!(faults(&json!([1]), "Submission").len(), 1);
         let long = json!({ "command": "x".repeat(100_000) });
@@ -219,7 +233,7 @@ mod tests {
             let golden: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
             let told = faults(&golden, schema);
             // A golden document may lack the newest keys.
-            let wrong: Vec<_> = told.iter().filter(|(_, what)| what != "it is missing").collect();
+            let wrong: Vec<_> = told.iter().filter(|(_, what)| !what.starts_with("it is missing")).collect();
             assert!(wrong.is_empty(), "openapi/schemas.json has another {schema}: {wrong:?}");
         }
     }

@@ -92,6 +92,10 @@ class Executor(concurrent.futures.Executor):
         key: str | None = None,
         **options: Unpack[Options],
     ) -> None:
+        if isinstance(cluster, int) or "max_workers" in options:
+            raise TypeError("an Executor has no workers to count: array_limit=4 runs at most 4 tasks of a map at once")
+        if cluster is not None and not isinstance(cluster, Cluster):
+            raise TypeError(f'cluster={cluster!r}: it takes a Cluster, such as Cluster("a:7401")')
         if taken := [name for name in RESERVED if name in options]:
             raise ValueError(f"an Executor sets {taken[0]} by itself; Cluster.submit takes it")
         self.cluster = cluster or Cluster()

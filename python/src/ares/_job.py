@@ -8,7 +8,7 @@ import math
 import os
 import tempfile
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from datetime import timedelta
 from pathlib import Path, PurePosixPath
 from typing import IO, TYPE_CHECKING, Any
@@ -188,7 +188,7 @@ class Job:
         indexes: Iterable[int] | None = None,
         time_limit: str | float | timedelta | None = None,
         mem: str | None = None,
-        after: Iterable[Mapping[str, str | int]] = (),
+        after: Iterable[_options.Parent] = (),
         afresh: bool = False,
         key: str | None = None,
     ) -> list[Job]:

@@ -5,9 +5,15 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime, timedelta, timezone
-from typing import Any, TypedDict
+from typing import TYPE_CHECKING, Any, TypeAlias, TypedDict
+
+if TYPE_CHECKING:
+    from ._job import Job
+
+# A job to wait for. Alone it must succeed; otherwise {"job": job, "kind": "afterany"}.
+Parent: TypeAlias = "Job | int | Mapping[str, Job | str | int]"
 
 DURATIONS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 SIZES_MIB = {"m": 1, "g": 1 << 10, "t": 1 << 20}
@@ -23,6 +29,7 @@ class Options(TypedDict, total=False):
         time_limit="30m"  or "1h30m", seconds, or a timedelta
         env={"A": "b"}    its variables: it gets none of yours
         directory="/d"    where it starts, on its machine; by default in a fresh directory
+        after=[job]       once these have succeeded; or [{"job": job, "kind": "afterany"}]
         name, tenant, priority_class, retries, image, labels, hold
         begin, deadline   a datetime; without a zone it is local time
 
@@ -62,7 +69,7 @@ class Options(TypedDict, total=False):
     hold: bool
     begin: str | datetime
     deadline: str | datetime
-    after: Sequence[Mapping[str, str | int]]
+    after: Sequence[Parent]
     reservation: str
     array: range | Sequence[tuple[int, int]]
     array_limit: int
@@ -108,7 +115,7 @@ class Changes(TypedDict, total=False):
     mem_mib_per_rank: int
     constraint: str
     labels: Mapping[str, str]
-    after: Sequence[Mapping[str, str | int]]
+    after: Sequence[Parent]
 
 
 def moment(time: str | datetime | timedelta | None) -> str | None:
@@ -129,10 +136,21 @@ def fields(options: Mapping[str, Any]) -> dict[str, Any]:
             if field in found:
                 raise ValueError(f"{name} beside {field}: name either")
             found[field] = read(found.pop(name))
+    if "after" in found:
+        is_list = isinstance(found["after"], Iterable) and not isinstance(found["after"], Mapping | str)
+        found["after"] = [_parent(it) for it in (found["after"] if is_list else [found["after"]])]
     for name in ("directory", "stdout", "stderr"):
         if name in found:
             found[name] = os.path.abspath(found[name])
     return {name: _plain(value) for name, value in found.items()}
+
+
+def _parent(parent: Any) -> dict[str, Any]:
+    found = dict(parent) if isinstance(parent, Mapping) else {"job": parent, "kind": "afterok"}
+    id = getattr(found.get("job"), "id", found.get("job"))
+    if not isinstance(id, int):
+        raise TypeError(f'after has {parent!r}: it takes a Job, its id, or such as {{"job": 17, "kind": "afterany"}}')
+    return {**found, "job": id}
 
 
 def _plain(value: Any) -> Any:
