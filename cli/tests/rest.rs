@@ -24,7 +24,8 @@ fn output_files_and_tasks_come_through_a_replica() {
                   [ $ARES_ATTEMPT = 2 ]";
     let twice = json!({ "command": ["sh", "-c", script], "retry_initial_ms": 10, "nodelist": ["cores"], "hold": true });
     let job = format!("/v1/jobs/{}", sent(&cluster, "POST /v1/jobs", &twice, 201)["id"]);
-    assert!(ask(&cluster, &format!("GET {job}/logs"), "", 404).contains("has not started"));
+    let early = ask(&cluster, &format!("GET {job}/logs"), "", 404);
+    assert!(early.contains("has not started") && early.contains("follow=true waits"), "{early}");
     ask(&cluster, &format!("POST {job}/release"), "", 204);
     // A reader goes on behind its last event, through the later attempts.
     let resumed = "Accept: text/event-stream\r\nLast-Event-ID: 1-4\r\n";
@@ -70,6 +71,8 @@ fn output_files_and_tasks_come_through_a_replica() {
         let task = get(&cluster, &format!("{array}/tasks/{index}"));
         assert_eq!(ask(&cluster, &format!("GET /v1/jobs/{}/logs", task["id"]), "", 200), wanted);
     }
+    let whole = refused(&cluster, &format!("GET {array}/logs"), &Value::Null, 404);
+    assert_eq!(ask(&cluster, &format!("GET {}", whole.rsplit(' ').next().expect("a path")), "", 200), "a\nb\n");
     let again = sent(&cluster, &format!("POST {array}/resubmit"), &json!({ "indexes": [[1, 1]] }), 201);
     for task in [format!("{id}_1"), format!("{}_1", again["submitted"][0])] {
         let shown = cluster.json(&["show", &task]);

@@ -6,10 +6,7 @@ use tonic::codegen::http::StatusCode;
 use crate::problem::Problem;
 
 const OVER_HTTP: [(Reason, &str); 13] = [
-    (
-        reason::NOT_FOUND,
-        "GET /v1/jobs?ended=true lists the jobs, /v1/jobs/ID/files a job's files, /v1/nodes the machines, and /docs all paths",
-    ),
+    (reason::NOT_FOUND, "GET /v1/jobs?ended=true lists the jobs, and /v1/nodes the machines"),
     (reason::ALREADY_ENDED, "GET /v1/jobs/ID tells how it ended; POST /v1/jobs/ID/resubmit runs it again"),
     (reason::CONFLICT, "GET what it names, then ask for what goes with that"),
     (reason::NOT_OWNER, "let its owner or an operator do it; in an open cluster the header Ares-User names the user"),

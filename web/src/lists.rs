@@ -65,7 +65,7 @@ pub(crate) async fn node(asked: &Asked) -> Result<Response<Body>, Problem> {
         }
         page = reply.next_page;
         if page.is_empty() {
-            return Err(Problem::not_found(format!("no node is named {name:?}")));
+            return Err(Problem::not_found(format!("no node is named {name:?}")).advise("GET /v1/nodes lists them"));
         }
     }
 }

@@ -27,12 +27,14 @@ pub(crate) struct Problem {
     pub(crate) retry_after: Option<Duration>,
     /// The methods that the path has, if it lacks this one; else empty.
     pub(crate) allow: String,
+    /// In place of the advice of its reason.
+    pub(crate) advice: Option<&'static str>,
 }
 
 impl Problem {
     pub(crate) fn new(status: StatusCode, reason: Reason, detail: impl Into<String>) -> Self {
         let (reason, detail) = (reason.name.to_owned(), detail.into());
-        Self { status, reason, detail, fields: Vec::new(), retry_after: None, allow: String::new() }
+        Self { status, reason, detail, fields: Vec::new(), retry_after: None, allow: String::new(), advice: None }
     }
 
     pub(crate) fn of_request(detail: impl Into<String>) -> Self {
@@ -56,6 +58,11 @@ impl Problem {
     pub(crate) fn missing(field: &str, what: impl Into<String>) -> Self {
         let reason = reason::NOT_FOUND.name.to_owned();
         Self { status: StatusCode::NOT_FOUND, reason, ..Self::of_field(field, what) }
+            .advise("correct the field it names")
+    }
+
+    pub(crate) fn advise(self, advice: &'static str) -> Self {
+        Self { advice: Some(advice), ..self }
     }
 
     /// With the fields of this body of which the cluster's text speaks: `weight is 0, must be 1 to 1000000; ...`.
@@ -78,7 +85,7 @@ impl Problem {
             "status": self.status.as_u16(),
             "reason": self.reason,
             "detail": self.detail,
-            "advice": advice::of(self),
+            "advice": self.advice.or_else(|| advice::of(self)),
             "fields": fields.collect::<Vec<_>>(),
             "retry_after_ms": self.retry_after.map(|after| after.as_millis() as u64),
         })
@@ -116,6 +123,7 @@ impl From<Status> for Problem {
             fields: violations.into_iter().map(|wrong| (wrong.field, wrong.description)).collect(),
             retry_after,
             allow: String::new(),
+            advice: None,
         }
     }
 }

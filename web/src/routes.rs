@@ -196,7 +196,7 @@ fn find(method: &Method, path: &str) -> Result<Found, Problem> {
         }
     }
     if others.is_empty() {
-        return Err(Problem::not_found(format!("there is no {path}; /docs lists what there is")));
+        return Err(Problem::not_found(format!("there is no {path}")).advise("/docs lists what there is"));
     }
     let allowed = others.join(", ");
     Err(Problem::no_method(format!("{method} {path}: it takes {allowed}"), allowed))

@@ -40,8 +40,9 @@ pub(crate) async fn readable(calls: &Calls, id: u64) -> Result<(v1::Job, Streami
         let mut updates = calls.read(|calls| async move { calls.jobs().watch_job(request).await }).await?;
         match updates.message().await {
             Ok(Some(job)) if job.array.is_some() => {
-                let what = format!("{id} is an array; its tasks have the output: /v1/jobs/{id}/tasks/INDEX");
-                return Err(Problem::missing("id", what));
+                let what =
+                    format!("{id} is an array; its tasks have the output, the first at /v1/jobs/{}/logs", id + 1);
+                return Err(Problem::missing("id", what).advise("GET /v1/jobs/ID/tasks/INDEX tells the id of a task"));
             }
             Ok(Some(job)) => return Ok((job, updates)),
             Err(status) if status.code() == Code::PermissionDenied => return Err(status.into()),
@@ -62,8 +63,11 @@ pub(crate) fn attempts(job: &v1::Job) -> Vec<u32> {
 
 /// The refusal for a job without any attempt.
 pub(crate) fn not_started(job: &v1::Job) -> Problem {
-    let what = if job.result.is_some() { "ended before it started" } else { "has not started" };
-    Problem::not_found(format!("job {} has no output: it {what}, and is {}", job.id, job.state))
+    let (what, advice) = match job.result {
+        Some(_) => ("ended before it started", "GET /v1/jobs/ID tells how it ended"),
+        None => ("has not started", "logs?follow=true waits for the start; GET /v1/jobs/ID/why tells why it waits"),
+    };
+    Problem::not_found(format!("job {} has no output: it {what}, and is {}", job.id, job.state)).advise(advice)
 }
 
 impl Source {
@@ -116,7 +120,7 @@ impl Source {
         let Failure { code, message, .. } = Failure::from(status);
         let told = format!("node {}: {message}", self.node);
         match code {
-            Code::NotFound => Problem::not_found(told),
+            Code::NotFound => Problem::not_found(told).advise("GET /v1/jobs/ID/files lists what its machine still has"),
             Code::InvalidArgument => Problem::of_field("path", message),
             // The file is there, or its name is impossible.
             Code::Internal if is_its_own => Problem::new(StatusCode::CONFLICT, reason::CONFLICT, told),
