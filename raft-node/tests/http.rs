@@ -193,6 +193,9 @@ async fn a_wrong_request_is_told_its_field_value_and_limit() {
         ("GET /v1/nodes/n1", vec![], "", 404),
         ("GET /v2/jobs", vec![], "", 404),
         ("DELETE /v1/jobs", vec![], "", 405),
+        ("GET /v1/keys?prefix=results/", vec![], "", 400),
+        ("GET /v1/events?prefix=results/", vec![], "", 400),
+        ("GET /v1/events?prefix=/leases/&jobs=1", vec![], "", 400),
         ("GET /v1/events?from=9000000", vec![], "", 410),
         ("GET /v1/events", vec![("Last-Event-ID", "x")], "", 400),
     ] {
@@ -324,6 +327,7 @@ async fn events_go_on_at_another_replica_without_gap_or_repetition() {
     tokio::time::timeout(SOON, told).await.expect("within time");
 
     run(&first, Command::Compact { rev: Revision(last) }).await;
+    assert_eq!(ask(one, "GET /v1/events?from=0", &[], "").await.status, 410, "0 is the beginning, not now");
     let refused = ask(one, "GET /v1/events", &[("Last-Event-ID", "1")], "").await;
     assert_eq!((refused.status, refused.reason().as_str()), (410, "COMPACTED"));
     let listed = get(one, "/v1/keys?prefix=/jobs/&limit=4").await.json();

@@ -20,6 +20,7 @@ use tonic::codegen::http::{Response, StatusCode};
 use crate::asked::Asked;
 use crate::calls::Calls;
 use crate::layer::Common;
+use crate::lists::check_prefix;
 use crate::problem::Problem;
 use crate::{answer, ids};
 
@@ -43,13 +44,17 @@ pub(crate) fn place(common: &Common) -> Result<OwnedSemaphorePermit, Problem> {
 #[serde(default)]
 struct Watch {
     prefix: String,
-    from: u64,
+    from: Option<u64>,
     jobs: Option<String>,
 }
 
 pub(crate) async fn watch(asked: &Asked, common: &Common) -> Result<Response<Body>, Problem> {
     let Watch { prefix, from, jobs } = asked.parameters()?;
     let jobs = jobs.as_deref().map(ids::parse).transpose()?;
+    check_prefix(&prefix)?;
+    if jobs.is_some() {
+        ids::check_meets(&prefix)?;
+    }
     let place = place(common)?;
     let seen = match asked.headers.get(LAST).filter(|last| !last.is_empty()) {
         Some(last) => last
@@ -57,9 +62,11 @@ pub(crate) async fn watch(asked: &Asked, common: &Common) -> Result<Response<Bod
             .ok()
             .and_then(|last| last.parse::<u64>().ok())
             .ok_or_else(|| Problem::of_field("Last-Event-ID", format!("{last:?}; it takes the id of an event")))?,
-        None if from > 0 => from - 1,
-        // Told at once: a reader that is cut off before the first change knows where to go on.
-        None => newest(&asked.calls).await?,
+        None => match from {
+            Some(from) => from.saturating_sub(1),
+            // Told at once: a reader that is cut off before the first change knows where to go on.
+            None => newest(&asked.calls).await?,
+        },
     };
     let request =
         v1::WatchRequest { key: prefix, prefix: true, from_revision: seen.saturating_add(1), keys_only: false };

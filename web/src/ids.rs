@@ -18,6 +18,14 @@ pub(crate) fn parse(text: &str) -> Result<Vec<IdRange>, Problem> {
     text.split(',').map(|part| range(part).ok_or_else(|| wrong(part))).collect()
 }
 
+/// Refuses a prefix below which no key is about a job.
+pub(crate) fn check_meets(prefix: &str) -> Result<(), Problem> {
+    if OF_JOBS.iter().any(|folder| folder.starts_with(prefix) || prefix.starts_with(folder)) {
+        return Ok(());
+    }
+    Err(Problem::of_field("prefix", format!("{prefix:?} beside jobs, whose keys are below {}", OF_JOBS.join(", "))))
+}
+
 /// Whether the key is about one of these jobs.
 pub(crate) fn has_key(jobs: &[IdRange], key: &str) -> bool {
     let id = key.rsplit('/').next().and_then(|id| id.parse::<u64>().ok());

@@ -70,8 +70,17 @@ pub(crate) async fn node(asked: &Asked) -> Result<Response<Body>, Problem> {
     }
 }
 
+/// Refuses a prefix that no key can have.
+pub(crate) fn check_prefix(prefix: &str) -> Result<(), Problem> {
+    match prefix.is_empty() || prefix.starts_with('/') {
+        true => Ok(()),
+        false => Err(Problem::of_field("prefix", format!("{prefix:?}; each key begins with /, as /results/17 does"))),
+    }
+}
+
 pub(crate) async fn keys(asked: &Asked) -> Result<Response<Body>, Problem> {
     let Paged { limit, page, prefix } = asked.parameters()?;
+    check_prefix(&prefix)?;
     let request = v1::GetRequest { key: prefix, prefix: true, limit, after: page, ..Default::default() };
     let call = |calls: Calls| {
         let request = request.clone();
