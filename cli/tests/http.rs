@@ -163,6 +163,7 @@ fn a_sweep_is_read_chosen_and_run_again() {
         ("state=PENDING,FAILED", vec![sweep, sweep + 2, other]),
         (format!("since={ended}&whole=true").as_str(), vec![sweep]),
         (format!("until={ended}&whole=true").as_str(), vec![]),
+        ("since=2020-01-01&until=2100-01-01T00:00:00+01:00&whole=True", vec![sweep]),
         ("since=2100-01-01T00:00:00Z&state=FAILED&state=PENDING", vec![other]),
     ] {
         assert_eq!(listed(&cluster, query), wanted, "{query}");
@@ -221,6 +222,12 @@ fn a_job_is_updated_and_refusals_name_what_was_sent() {
         (path, json!({ "gpu": 1 }), 400, "gpu", "did you mean gpus?"),
         (path, json!({ "priority_class": "nope" }), 404, "priority_class", "nope"),
         ("/v1/jobs", json!({ "command": ["a"], "gpus": 100_000 }), 400, "gpus", "100000"),
+        ("/v1/jobs", json!({ "command": ["a\0b"] }), 400, "command", "NUL"),
+        ("/v1/jobs", json!({ "command": ["a"], "script": "\0" }), 400, "script", "NUL"),
+        ("/v1/jobs", json!({ "command": ["a", "x".repeat(300_000)] }), 400, "command", "the limit is 262144"),
+        ("/v1/jobs", json!({ "command": ["a"], "items": ["x".repeat(300_000)] }), 400, "items", "the limit is 262144"),
+        ("/v1/jobs", json!({ "command": ["a"], "labels": { "a": "x".repeat(200) } }), 400, "labels", "200 bytes"),
+        ("/v1/jobs", json!({ "command": ["a"], "array_limit": 2 }), 400, "array_limit", "without array"),
         (
             "/v1/jobs",
             json!({ "command": ["a"], "deadline": "2020-01-01T00:00:00Z" }),
@@ -232,5 +239,6 @@ fn a_job_is_updated_and_refusals_name_what_was_sent() {
         let refusal = post(&cluster, path, body, status);
         let wrong = &refusal["fields"][0];
         assert!(wrong["field"] == field && wrong["detail"].as_str().is_some_and(|it| it.contains(part)), "{refusal}");
+        assert!(!refusal.to_string().contains("may run 0"), "{refusal}");
     }
 }

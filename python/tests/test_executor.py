@@ -244,9 +244,9 @@ def test_a_key_finds_no_results_of_other_variables_but_those_of_other_limits(clu
             future: JobFuture[Any] = pool.submit(os.getenv, "LR")
             return future.result(SOON), future.job.id
 
-    first = run(env={"LR": "1", "A": "b"})
+    first = run(env={"LR": "1", "A": "b"}, array_limit=3)
     assert (first[0], run(env={"LR": "2", "A": "b"})[0]) == ("1", "2")
-    assert run(env={"A": "b", "LR": "1"}, time_limit="1h", mem="1GiB", retries=2, array_limit=3) == first
+    assert run(env={"A": "b", "LR": "1"}, time_limit="1h", mem="1GiB", retries=2) == first
     changed: list[dict[str, Any]] = [{}, {"image": "a"}, {"directory": "/a"}, {"python": "a"}, {"gpus": 1}]
     assert len(set(map(_keys.setting, changed))) == len(changed)
     assert _keys.INCIDENTAL.issubset(Options.__annotations__)

@@ -117,7 +117,8 @@ fn typed(schema: &Value, text: String) -> Value {
         // Other texts may have commas of their own.
         Some("array") if schema["items"]["enum"].is_array() => Some(text.split(',').collect()),
         Some("array") => Some(Value::from(vec![text.as_str()])),
-        Some("boolean") => text.parse::<bool>().ok().map(Value::from),
+        // Python writes True.
+        Some("boolean") => text.to_ascii_lowercase().parse::<bool>().ok().map(Value::from),
         _ => None,
     };
     typed.unwrap_or(Value::String(text))
@@ -210,7 +211,7 @@ mod tests {
     #[test]
     fn parameters_have_the_types_of_the_document() {
         let list = operation("/v1/jobs", "get");
-        let read = parameters(list, &[], "limit=7&user=ann+lee&ended=true&page=queued-5%2D1").expect("they fit");
+        let read = parameters(list, &[], "limit=7&user=ann+lee&ended=True&page=queued-5%2D1").expect("they fit");
         assert_eq!(read, json!({ "limit": 7, "user": "ann lee", "ended": true, "page": "queued-5-1" }));
         let read = parameters(list, &[], "state=LOST,FAILED&label=a=1,2&state=RUNNING&label=b").expect("they fit");
         assert_eq!(read, json!({ "state": ["LOST", "FAILED", "RUNNING"], "label": ["a=1,2", "b"] }));
@@ -219,7 +220,7 @@ mod tests {
         for (query, field, part) in [
             ("limit=5000", "limit", "5000; at most 1000"),
             ("limit=many", "limit", "\"many\"; it takes a value of type integer"),
-            ("ended=1", "ended", "boolean"),
+            ("ended=1", "ended", "true or false"),
             ("state=DONE", "state[0]", "PENDING, STARTING"),
             ("colour=red", "colour", "there is ended, limit, page, order"),
             ("limit=1&limit=2", "limit", "twice"),

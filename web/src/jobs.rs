@@ -16,6 +16,7 @@ use crate::events::place;
 use crate::layer::Common;
 use crate::problem::Problem;
 use crate::submission::{Submission, as_sent};
+use crate::times::unix_ms;
 use crate::{answer, ids};
 
 /// The states of jobs that have ended.
@@ -48,14 +49,12 @@ struct List {
 
 impl List {
     fn filter(&self, caller: &str) -> Result<v1::JobFilter, Problem> {
-        // The document has them checked. To a filter 0 is no time at all.
-        let ms = |time: &Option<String>| Some(time.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond().max(1));
-        let (since, until) = (ms(&self.since), ms(&self.until));
+        let (since, until) = (unix_ms("since", self.since.as_deref())?, unix_ms("until", self.until.as_deref())?);
         if let (true, Some(user)) = (self.mine, &self.user) {
             return Err(Problem::of_field("user", format!("{user:?} beside mine; name either")));
         }
         let caller = if caller.is_empty() { "anonymous" } else { caller };
-        let is_of_ended = self.state.is_empty() && since.or(until).is_some();
+        let is_of_ended = self.state.is_empty() && (since > 0 || until > 0);
         let one = |wanted: &Option<String>| wanted.iter().cloned().collect();
         Ok(v1::JobFilter {
             users: if self.mine { vec![caller.to_owned()] } else { one(&self.user) },
@@ -63,8 +62,8 @@ impl List {
             names: one(&self.name),
             states: if is_of_ended { OUTCOMES.map(str::to_owned).to_vec() } else { self.state.clone() },
             labels: self.label.clone(),
-            since_unix_ms: since.unwrap_or_default(),
-            until_unix_ms: until.unwrap_or_default(),
+            since_unix_ms: since,
+            until_unix_ms: until,
             whole: self.whole,
             ids: self.jobs.as_deref().map(ids::parse).transpose()?.unwrap_or_default(),
             ..Default::default()

@@ -29,6 +29,7 @@ mod schema;
 mod source;
 mod submission;
 mod tasks;
+mod times;
 mod update;
 mod usage;
 

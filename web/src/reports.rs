@@ -3,7 +3,7 @@
 use proto::client::MAX_MESSAGE;
 use proto::v1::metrics_client::MetricsClient;
 use proto::v1::reports_client::ReportsClient;
-use proto::{days, json, v1};
+use proto::{json, v1};
 use serde::Deserialize;
 use tonic::body::Body;
 use tonic::codegen::http::{Response, StatusCode};
@@ -13,6 +13,7 @@ use crate::asked::Asked;
 use crate::calls::Calls;
 use crate::lists::METRICS;
 use crate::problem::Problem;
+use crate::times::unix_ms;
 
 /// The parameters of all reports; the document says which each one takes.
 #[derive(Debug, Default, Deserialize)]
@@ -33,14 +34,6 @@ impl Wanted {
     fn span(&self) -> Result<(i64, i64), Problem> {
         Ok((unix_ms("since", self.since.as_deref())?, unix_ms("until", self.until.as_deref())?))
     }
-}
-
-/// 0 without a text.
-fn unix_ms(field: &str, text: Option<&str>) -> Result<i64, Problem> {
-    let Some(text) = text else { return Ok(0) };
-    let ms = days::midnight_ms(text).or_else(|| Some(text.parse::<jiff::Timestamp>().ok()?.as_millisecond()));
-    let what = || format!("{text:?}; it takes such as 2026-11, 2026-11-25 or 2026-11-25T08:30:00Z");
-    ms.map(|ms| ms.max(1)).ok_or_else(|| Problem::of_field(field, what()))
 }
 
 fn reports(calls: Calls) -> ReportsClient<Calls> {

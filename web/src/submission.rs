@@ -28,6 +28,7 @@ pub(crate) struct Submission {
     gpus: u32,
     nodes: u32,
     ranks_per_node: u32,
+    gpus_per_node: u32,
     gpus_per_rank: u32,
     gpu_types: Vec<String>,
     mix_types: bool,
@@ -191,6 +192,9 @@ impl Submission {
             (Some(last), Some(named)) if named > last => {
                 Err(Problem::of_field("array", format!("it names index {named}; the last of items is {last}")))
             }
+            (None, None) if self.array_limit > 0 => {
+                Err(Problem::of_field("array_limit", format!("{} without array or items; name one", self.array_limit)))
+            }
             _ => Ok(self.array.iter().map(range).collect()),
         }
     }
@@ -206,20 +210,23 @@ impl Submission {
 
     fn shape(&self) -> Result<v1::Shape, Problem> {
         let ranks_per_node = self.ranks_per_node.max(1);
-        let gpus_per_rank = match self.gpus {
+        let (field, gpus, others, has_others) = match self.gpus {
+            0 => ("gpus_per_node", self.gpus_per_node, "gpus_per_rank", false),
+            gpus => ("gpus", gpus, "nodes, gpus_per_node or gpus_per_rank", self.nodes > 0 || self.gpus_per_node > 0),
+        };
+        let gpus_per_rank = match gpus {
             0 => self.gpus_per_rank,
-            gpus if self.nodes > 0 || self.gpus_per_rank > 0 => {
-                let what = format!("{gpus} beside nodes or gpus_per_rank; name either");
-                return Err(Problem::of_field("gpus", what));
+            gpus if has_others || self.gpus_per_rank > 0 => {
+                return Err(Problem::of_field(field, format!("{gpus} beside {others}; name either")));
             }
             gpus if !gpus.is_multiple_of(ranks_per_node) => {
                 let what = format!("{gpus}; a multiple of ranks_per_node, {ranks_per_node}");
-                return Err(Problem::of_field("gpus", what));
+                return Err(Problem::of_field(field, what));
             }
             gpus => gpus / ranks_per_node,
         };
         Ok(v1::Shape {
-            nodes: self.nodes,
+            nodes: if self.gpus_per_node > 0 { self.nodes.max(1) } else { self.nodes },
             ranks_per_node,
             gpus_per_rank,
             gpu_types: self.gpu_types.clone(),
@@ -289,7 +296,7 @@ fn named(field: &str) -> &str {
 
 /// The cluster's refusal of this body, with the fields that it has, and times as it writes them.
 pub(crate) fn as_sent(problem: Problem, body: &Value) -> Problem {
-    let problem = in_its_words(problem);
+    let problem = of_texts(in_its_words(problem), body);
     // With more ranks the cluster speaks of another number than was sent.
     let has_one_rank = body["ranks_per_node"].as_u64().is_none_or(|ranks| ranks <= 1);
     let gpus = ["gpus", "gpus_per_node"].into_iter().find(|field| body.get(field).is_some() && has_one_rank);
@@ -305,9 +312,33 @@ pub(crate) fn as_sent(problem: Problem, body: &Value) -> Problem {
     Problem { detail: sent(&problem.detail), fields, ..problem }
 }
 
+/// The cluster judges the texts of a job together, and labels one by one. Names the fields of this body that are at fault.
+fn of_texts(mut problem: Problem, body: &Value) -> Problem {
+    const TEXTS: [&str; 7] = ["command", "env", "directory", "script", "items", "stdout", "stderr"];
+    let size = |field: &&str| body.get(field).map_or(0, |value| value.to_string().len());
+    let has_nul = |value: &Value| value.as_str().is_some_and(|text| text.contains('\0'));
+    let with_nul = |field: &&str| {
+        let value = &body[field];
+        has_nul(value) || (*field == "command" && value.as_array().is_some_and(|words| words.iter().any(has_nul)))
+    };
+    let fault = |clause: &str| {
+        if let Some(rest) = clause.strip_prefix("command, env and directory hold ") {
+            return Some((TEXTS.into_iter().max_by_key(size)?, format!("with the job's other texts it has {rest}")));
+        }
+        if let Some(at) = clause.find("has a NUL byte") {
+            return Some((TEXTS.into_iter().find(with_nul)?, clause[at..].to_owned()));
+        }
+        ["label ", "a label's "].iter().any(|word| clause.starts_with(word)).then(|| ("labels", clause.to_owned()))
+    };
+    let found = problem.detail.split("; ").filter_map(fault).map(|(field, what)| (field.to_owned(), what));
+    problem.fields.extend(found);
+    problem
+}
+
 /// `is 1577836800000; the job starts at 1798237537219 at the earliest`, with times that people read.
 fn with_times(text: &str) -> String {
-    let words: Vec<&str> = text.split(' ').collect();
+    // A job without a time limit.
+    let words: Vec<&str> = text.trim_end_matches(" and may run 0 ms").split(' ').collect();
     let told = |(at, word): (usize, &&str)| {
         let number = word.trim_end_matches(';');
         let is_time = at > 0 && ["is", "at"].contains(&words[at - 1]);
@@ -367,7 +398,14 @@ mod tests {
             |job| spec(job).map(|spec| spec.shape.unwrap_or_default()).map_err(|problem| problem.fields[0].0.clone());
         let open = shape(json!({ "command": ["a"], "gpus": 8, "ranks_per_node": 4 })).expect("it fits");
         assert_eq!((open.nodes, open.ranks_per_node, open.gpus_per_rank), (0, 4, 2));
-        for wrong in [json!({ "gpus": 8, "nodes": 2 }), json!({ "gpus": 3, "ranks_per_node": 2 })] {
+        let each = shape(json!({ "gpus_per_node": 8, "ranks_per_node": 4 })).expect("it fits");
+        assert_eq!((each.nodes, each.gpus_per_rank), (1, 2));
+        assert_eq!(shape(json!({ "gpus_per_node": 8, "gpus_per_rank": 1 })).expect_err("refused"), "gpus_per_node");
+        for wrong in [
+            json!({ "gpus": 8, "gpus_per_node": 8 }),
+            json!({ "gpus": 8, "nodes": 2 }),
+            json!({ "gpus": 3, "ranks_per_node": 2 }),
+        ] {
             assert_eq!(shape(wrong).expect_err("it is refused"), "gpus");
         }
     }

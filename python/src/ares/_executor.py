@@ -218,6 +218,8 @@ class Executor(concurrent.futures.Executor):
         known = set(self._pending) if key or self._key else set()
         try:
             fields = {"name": _name(fn), "command": ["call.py"], **self._fields}
+            if not is_array:
+                fields.pop("array_limit", None)
             room = _calls.JOB_BYTES - len(json.dumps(fields)) - 1024
             named, calls, hopeless = self._key if key is None else _keys.checked(key), "", None
             if named is not None:

@@ -47,6 +47,7 @@ class Options(TypedDict, total=False):
     gpus: int
     nodes: int
     ranks_per_node: int
+    gpus_per_node: int
     gpus_per_rank: int
     gpu_types: Sequence[str]
     mix_types: bool

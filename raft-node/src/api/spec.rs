@@ -283,7 +283,8 @@ fn default_name(argv: &[String]) -> String {
     while !name.is_char_boundary(end) {
         end -= 1;
     }
-    non_empty(name[..end].to_owned(), "job")
+    // A name may have no control character, and its refusal would be about a field that was not sent.
+    non_empty(name[..end].replace(char::is_control, ""), "job")
 }
 
 fn or_default(value: u64, default: u64) -> u64 {

@@ -1,0 +1,31 @@
+//! Times in the parameters of a request.
+
+use proto::days;
+
+use crate::problem::Problem;
+
+/// The Unix time in ms of a time, or of the beginning of a day or month of UTC. To the calls 0 is no time at all: it
+/// stands for a parameter that is left out.
+pub(crate) fn unix_ms(field: &str, text: Option<&str>) -> Result<i64, Problem> {
+    let Some(text) = text else { return Ok(0) };
+    let exact = |text: &str| Some(text.parse::<jiff::Timestamp>().ok()?.as_millisecond());
+    // In a query the + before a zone is read as a space, unless it is escaped.
+    let with_plus = || text.rsplit_once(' ').and_then(|(time, zone)| exact(&format!("{time}+{zone}")));
+    let ms = days::midnight_ms(text).or_else(|| exact(text)).or_else(with_plus);
+    let what = || format!("{text:?}; it takes such as 2026-11, 2026-11-25 or 2026-11-25T08:30:00Z");
+    ms.map(|ms| ms.max(1)).ok_or_else(|| Problem::of_field(field, what()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_read_as_people_put_it_into_a_query() {
+        let read = |text| unix_ms("since", Some(text)).ok();
+        for text in ["2024-03", "2024-03-01", "2024-03-01T01:00:00+01:00", "2024-03-01T01:00:00 01:00"] {
+            assert_eq!(read(text), Some(1_709_251_200_000), "{text}");
+        }
+        assert_eq!(["2024-03-01 08:30", "2024-03-01T08:30:00", "yesterday", ""].map(read), [None; 4]);
+    }
+}
