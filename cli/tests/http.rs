@@ -39,6 +39,8 @@ fn answers_are_what_the_commands_print() {
     let cluster = Cluster::with_machines();
     cluster.ares(&["tenant", "create", "lab", "--guarantee", "v100:2"]).ok();
     assert_eq!(get(&cluster, "/v1/tenants")["tenants"], cluster.json(&["tenant", "list"]));
+    let figures = ask(&cluster, "GET /metrics", "", 200);
+    assert!(figures.contains("ares_jobs_submitted_total{tenant=\"lab\"} 0\n"), "before its first job: {figures}");
     let nodes = [get(&cluster, "/v1/nodes")["nodes"].clone(), cluster.json(&["nodes"])];
     let [told, printed] = nodes.map(|mut nodes| {
         // It goes on between the two.

@@ -22,10 +22,23 @@ fn seconds(ms: u64) -> f64 {
 /// `held_until_ms`: the real time up to which open leases count.
 pub(super) fn tell(page: &mut Page, state: &State, held_until_ms: u64) {
     if state.meta.level >= 2 {
-        let totals = state.totals_at(held_until_ms);
+        let mut totals = state.totals_at(held_until_ms);
+        add_unused(&mut totals, state);
         jobs(page, &totals);
         gpu_times(page, &totals);
         service_levels(page, state);
+    }
+}
+
+/// Adds the top tenants that have submitted nothing, while there is room for them: the growth of a counter that first
+/// appears above 0 would lack these jobs.
+fn add_unused(totals: &mut BTreeMap<String, Totals>, state: &State) {
+    let top = state.tenants.iter().map(|(_, tenant)| tenant).filter(|it| it.parent.is_none() && !it.removed);
+    for tenant in top {
+        if totals.len() >= TENANTS {
+            break;
+        }
+        totals.entry(tenant.name.clone()).or_default();
     }
 }
 
