@@ -218,6 +218,19 @@ fn a_job_is_updated_and_refusals_name_what_was_sent() {
     wanted.as_object().expect("keys").iter().for_each(|(key, value)| assert_eq!(&shown[key], value, "{key}"));
     assert_eq!(shown["gpus_per_rank"], 4);
 
+    // The cluster takes a submission at the bounds that the document names.
+    let document = get(&cluster, "/openapi.json");
+    let fields = document["components"]["schemas"]["Submission"]["properties"].as_object().expect("fields");
+    // The bounds of these depend on other fields.
+    let is_alone = |name: &str| !["gpus", "gpus_per_rank", "array_limit"].contains(&name);
+    for (name, field) in fields.iter().filter(|(name, field)| field["type"] == "integer" && is_alone(name)) {
+        for bound in ["minimum", "maximum"] {
+            let mut job = json!({ "command": ["a"], "lease_ttl_ms": 86_400_000, "retry_max_ms": 604_800_000, "retry_initial_ms": 1 });
+            job[name] = field[bound].clone();
+            post(&cluster, "/v1/preview", job, 200);
+        }
+    }
+
     let path = path.as_str();
     for (path, body, status, field, part) in [
         (path, json!({}), 400, "body", "nothing to change"),

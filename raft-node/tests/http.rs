@@ -164,12 +164,12 @@ async fn a_wrong_request_is_told_its_field_value_and_limit() {
         (json!({ "command": ["true"], "gpuz": 8 }), 400, "gpuz", "no such field"),
         (json!({ "command": ["true"], "gpus": "8" }), 400, "gpus", "\"8\"; it takes a value of type integer"),
         (json!({ "command": ["true"], "nodes": 5_000 }), 400, "nodes", "5000; at most 4096"),
-        (json!({ "command": ["true"], "nice": 20_000 }), 400, "nice", "20000; from -10000 to 10000"),
+        (json!({ "command": ["true"], "nice": 20_000 }), 400, "nice", "20000; at most 10000"),
         (
-            json!({ "command": ["true"], "retry_max_ms": 9_000_000_000_u64 }),
+            json!({ "command": ["true"], "retry_initial_ms": 400_000 }),
             400,
-            "retry_max_ms",
-            "the limit is 604800000",
+            "retry_initial_ms",
+            "the limit is retry_max_ms = 300000",
         ),
         (json!({ "command": ["true"], "nodelist": ["n9"] }), 404, "nodelist", "\"n9\""),
     ] {

@@ -6,8 +6,9 @@ use serde_json::Value;
 
 const PATHS: &str = include_str!("../openapi/paths.json");
 const SCHEMAS: &str = include_str!("../openapi/schemas.json");
-/// Further paths, each file with the schemas that only they have.
-const PARTS: [&str; 3] = [
+/// The schema of a submission; and further paths, each file with the schemas that only they have.
+const PARTS: [&str; 4] = [
+    include_str!("../openapi/submission.json"),
     include_str!("../openapi/changes.json"),
     include_str!("../openapi/output.json"),
     include_str!("../openapi/operators.json"),
@@ -59,6 +60,15 @@ mod tests {
             }
             Value::Array(items) => items.iter().for_each(|part| references(part, found)),
             _ => {}
+        }
+    }
+
+    #[test]
+    fn each_field_of_a_job_is_described() {
+        for schema in ["Job", "Submission"] {
+            for (name, field) in DOCUMENT["components"]["schemas"][schema]["properties"].as_object().expect("fields") {
+                assert!(field["description"].is_string(), "{schema}.{name}");
+            }
         }
     }
 
