@@ -25,8 +25,8 @@ pub(crate) struct Problem {
     pub(crate) detail: String,
     pub(crate) fields: Vec<Fault>,
     pub(crate) retry_after: Option<Duration>,
-    /// The methods that the path has, if it lacks this one; else empty.
-    pub(crate) allow: String,
+    /// The methods that the path has, if it lacks this one. In a box, since each result has the size of a problem.
+    pub(crate) allow: Option<Box<HeaderValue>>,
     /// In place of the advice of its reason.
     pub(crate) advice: Option<&'static str>,
 }
@@ -34,7 +34,7 @@ pub(crate) struct Problem {
 impl Problem {
     pub(crate) fn new(status: StatusCode, reason: Reason, detail: impl Into<String>) -> Self {
         let (reason, detail) = (reason.name.to_owned(), detail.into());
-        Self { status, reason, detail, fields: Vec::new(), retry_after: None, allow: String::new(), advice: None }
+        Self { status, reason, detail, fields: Vec::new(), retry_after: None, allow: None, advice: None }
     }
 
     pub(crate) fn of_request(detail: impl Into<String>) -> Self {
@@ -75,7 +75,8 @@ impl Problem {
         self
     }
 
-    pub(crate) fn no_method(detail: String, allow: String) -> Self {
+    pub(crate) fn no_method(detail: String, allow: &str) -> Self {
+        let allow = HeaderValue::from_str(allow).ok().map(Box::new);
         Self { allow, ..Self::new(StatusCode::METHOD_NOT_ALLOWED, reason::INVALID_ARGUMENT, detail) }
     }
 
@@ -101,8 +102,8 @@ impl Problem {
         if let Some(after) = self.retry_after {
             headers.insert(RETRY_AFTER, HeaderValue::from(after.as_secs().max(1)));
         }
-        if let Some(allow) = HeaderValue::from_str(&self.allow).ok().filter(|allow| !allow.is_empty()) {
-            headers.insert(ALLOW, allow);
+        if let Some(allow) = self.allow {
+            headers.insert(ALLOW, *allow);
         }
         answer
     }
@@ -122,7 +123,7 @@ impl From<Status> for Problem {
             detail,
             fields: violations.into_iter().map(|wrong| (wrong.field, wrong.description)).collect(),
             retry_after,
-            allow: String::new(),
+            allow: None,
             advice: None,
         }
     }

@@ -199,7 +199,7 @@ fn find(method: &Method, path: &str) -> Result<Found, Problem> {
         return Err(Problem::not_found(format!("there is no {path}")).advise("/docs lists what there is"));
     }
     let allowed = others.join(", ");
-    Err(Problem::no_method(format!("{method} {path}: it takes {allowed}"), allowed))
+    Err(Problem::no_method(format!("{method} {path}: it takes {allowed}"), &allowed))
 }
 
 /// The parameters of a path that has this pattern.

@@ -332,6 +332,7 @@ fn of_texts(mut problem: Problem, body: &Value) -> Problem {
     };
     let found = problem.detail.split("; ").filter_map(fault).map(|(field, what)| (field.to_owned(), what));
     problem.fields.extend(found);
+    problem.detail = problem.detail.replace("env and directory hold", "env, directory, script and items hold");
     problem
 }
 
