@@ -62,6 +62,20 @@ async fn machines_know_each_other_and_a_client_knows_its_cluster() {
 }
 
 #[tokio::test]
+async fn our_programs_agree_on_the_quick_key_exchange_at_once() {
+    let authority = Authority::found().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let acceptor = tokio_rustls::TlsAcceptor::from(machine(&authority, Role::Replica).server().unwrap());
+    let (client, stream) =
+        (Tls::of_client(authority.ca()).unwrap(), TcpStream::connect(listener.local_addr().unwrap()).await);
+    let accepted = async { acceptor.accept(listener.accept().await.unwrap().0).await.unwrap() };
+    let (accepted, _connected) = tokio::join!(accepted, client.connect(Role::Replica, stream.unwrap()));
+    let (_, agreed) = accepted.get_ref();
+    assert_eq!(agreed.handshake_kind(), Some(rustls::HandshakeKind::Full));
+    assert_eq!(agreed.negotiated_key_exchange_group().unwrap().name(), rustls::NamedGroup::X25519);
+}
+
+#[tokio::test]
 async fn another_ca_and_another_role_are_refused() {
     let (authority, other) = (Authority::found().unwrap(), Authority::found().unwrap());
     let (replica, agent) = (machine(&authority, Role::Replica), machine(&authority, Role::Agent));

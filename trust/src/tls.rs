@@ -5,6 +5,10 @@ use std::io;
 use std::sync::Arc;
 
 use rustls::client::Resumption;
+use rustls::crypto::ring::cipher_suite::{
+    TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,
+};
+use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use rustls::version::TLS13;
@@ -91,7 +95,9 @@ impl Tls {
         let provider = Arc::new(provider());
         let removed = Removed::default();
         let verifier = Arc::new(Verifier { ca, former, provider: provider.clone(), removed: removed.clone() });
-        let client = ClientConfig::builder_with_provider(provider.clone())
+        // A server of rustls asks for the strongest exchange that its client knows, at the price of a second round trip.
+        let of_client = CryptoProvider { kx_groups: vec![X25519], ..(*provider).clone() };
+        let client = ClientConfig::builder_with_provider(Arc::new(of_client))
             .with_protocol_versions(&[&TLS13])
             .map_err(TlsError::other)?
             .dangerous()
@@ -148,8 +154,6 @@ impl Tls {
     reason = "ring has no post-quantum key exchange, see docs/decisions/0027-a-ca-of-the-clusters-own.md"
 )]
 fn provider() -> CryptoProvider {
-    use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256};
-    use ring::kx_group::{SECP256R1, SECP384R1, X25519};
     CryptoProvider {
         cipher_suites: vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256],
         kx_groups: vec![X25519, SECP256R1, SECP384R1],
