@@ -1,6 +1,7 @@
 //! Asks the cluster for the jobs that a command line names.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 
 use proto::json::Ran;
 use proto::{Client, reason, v1};
@@ -11,7 +12,7 @@ use super::seen::Seen;
 use crate::array::{common, read};
 use crate::connect::calls::read_mode;
 use crate::connect::times::Clock;
-use crate::selectors::{Chosen, LONG_PAGE};
+use crate::selectors::{Chosen, LONG_PAGE, PAGE};
 
 /// How long squeue lists an ended job: `MinJobAge` of `scontrol show config`.
 pub const MIN_JOB_AGE_MS: i64 = 300_000;
@@ -80,7 +81,7 @@ impl Sought {
         v1::ListJobsRequest {
             read: read_mode(false),
             ended: self.ended_since_ms.is_some(),
-            limit: LONG_PAGE,
+            limit: PAGE,
             filter: Some(v1::JobFilter { users, names, since_unix_ms, ..Default::default() }),
             brief: !self.with_bodies,
             ..Default::default()
@@ -139,12 +140,14 @@ impl<'a, T> Rows<'a, T> {
     async fn listed(mut self, mut request: v1::ListJobsRequest, of: impl Fn(Seen) -> T) -> Result<Self, proto::Error> {
         let chosen = Chosen::from(request.filter.clone().unwrap_or_default());
         // A job that ended between two pages is on both, and the later one tells its end.
-        let (mut places, mut outdated) = (HashMap::new(), HashSet::new());
+        let (mut places, mut outdated) = (HashMap::<u64, Range<usize>>::new(), HashSet::new());
         let client = self.client.staying();
         let mut reply = client.list_jobs(&request).await?;
         loop {
             let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
             request.page = reply.next_page;
+            // Short pages let both sides work at once and stay in the cache. Each has a price that grows with the cluster.
+            request.limit = u32::try_from(places.len() / 4).unwrap_or(u32::MAX).clamp(PAGE, LONG_PAGE);
             // The replica makes the next page while the rows of this one are made.
             let (client, asked) = (client.clone(), request.clone());
             let next = (!is_last).then(|| tokio::spawn(async move { client.list_jobs(&asked).await }));
