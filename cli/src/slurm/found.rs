@@ -12,7 +12,7 @@ use super::seen::Seen;
 use crate::array::{common, read};
 use crate::connect::calls::read_mode;
 use crate::connect::times::Clock;
-use crate::selectors::{Chosen, LONG_PAGE, PAGE};
+use crate::selectors::{Chosen, LONG_PAGE};
 
 /// How long squeue lists an ended job: `MinJobAge` of `scontrol show config`.
 pub const MIN_JOB_AGE_MS: i64 = 300_000;
@@ -20,6 +20,8 @@ pub const MIN_JOB_AGE_MS: i64 = 300_000;
 const RANGES: usize = 1_000;
 /// Rows that are made before the connection gets its turn.
 const ROWS_AT_ONCE: usize = 128;
+/// Jobs of the first pages of a list.
+const FIRST_PAGE: u32 = 1_000;
 
 /// A job of a list: `17`, `17_5`, `17_[1-3]`, or a step of one, `17.batch`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +83,7 @@ impl Sought {
         v1::ListJobsRequest {
             read: read_mode(false),
             ended: self.ended_since_ms.is_some(),
-            limit: PAGE,
+            limit: FIRST_PAGE,
             filter: Some(v1::JobFilter { users, names, since_unix_ms, ..Default::default() }),
             brief: !self.with_bodies,
             ..Default::default()
@@ -147,7 +149,7 @@ impl<'a, T> Rows<'a, T> {
             let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
             request.page = reply.next_page;
             // Short pages let both sides work at once and stay in the cache. Each has a price that grows with the cluster.
-            request.limit = u32::try_from(places.len() / 4).unwrap_or(u32::MAX).clamp(PAGE, LONG_PAGE);
+            request.limit = u32::try_from(places.len() / 4).unwrap_or(u32::MAX).clamp(FIRST_PAGE, LONG_PAGE);
             // The replica makes the next page while the rows of this one are made.
             let (client, asked) = (client.clone(), request.clone());
             let next = (!is_last).then(|| tokio::spawn(async move { client.list_jobs(&asked).await }));
