@@ -164,9 +164,14 @@ fn outputs(cluster: &Cluster, here: &Path) {
     assert_eq!([logs(&["-n1", &job]).out, logs(&["--tail=3", &job]).out], ["err\n", "rr\n"]);
     let named = format!("ares: its output is in {} on ", path.display());
     fs::File::open(&path).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("its time");
-    assert_eq!(logs(&[&job]).shows(&[&named, "older than the job's start"]).out.lines().count(), 1);
+    cluster.ares(&["logs", &job]).refused(3, &[&named, "older than the job's start"]);
     fs::remove_file(&path).expect("it is there");
-    logs(&["-f", &job]).shows(&[&named, "can't be read here: No such file"]);
+    cluster.ares(&["logs", "-f", &job]).refused(3, &[&named, "can't be read here: No such file"]);
+    let array = submitted(cluster, here, &["--array", "0-1", "--stdout", "task-%a", "--", "echo", "out"]);
+    cluster.ares(&["wait", &array]).ok();
+    fs::remove_file(here.join("task-0")).expect("it is there");
+    let rest = cluster.ares(&["logs", &array]).code(3).says(&[&format!("ares: {array}_0: its output is in ")]);
+    assert_eq!(rest.out, format!("{array}_1: out\n"));
     write(here, "slurm.sh", "#!/bin/sh\n#SBATCH -o %j.out -e %j.err\necho out; echo err >&2\n");
     let job = submitted(cluster, here, &["slurm.sh"]);
     cluster.ares(&["wait", &job]).ok();

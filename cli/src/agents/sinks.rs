@@ -2,7 +2,7 @@
 //! machine, with the caller's rights.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -31,7 +31,18 @@ const LAG_MS: i64 = 60_000;
 
 /// How far each file is printed. Attempts, processes and tasks may share one, which is printed once.
 #[derive(Default)]
-pub struct Printed(RefCell<BTreeMap<String, u64>>);
+pub struct Printed {
+    offsets: RefCell<BTreeMap<String, u64>>,
+    /// Files that could not be read, neither at first nor later.
+    unread: RefCell<BTreeSet<String>>,
+}
+
+impl Printed {
+    /// Whether a file could not be read, which was told.
+    pub fn lacks_some(&self) -> bool {
+        !self.unread.borrow().is_empty()
+    }
+}
 
 /// The files that a log names.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -134,7 +145,7 @@ pub async fn copy_with_file(
     let labels = Which { task: task_of_file, all_ranks: which.all_ranks && letters.contains('t'), ..which };
     let earliest_ms = earliest_ms(&follower.client, job).await;
     let mut tail = Tail { path: &path, which, earliest_ms, printed, printer: Printer::new(labels) };
-    let is_new = !printed.0.borrow().contains_key(&path);
+    let is_new = !printed.offsets.borrow().contains_key(&path);
     match tail.pass() {
         Ok(_) if !is_new => {}
         Ok(changed_ms) if ended && changed_ms > job.ended_unix_ms + LAG_MS => {
@@ -146,8 +157,10 @@ pub async fn copy_with_file(
         Ok(_) => {}
         Err(why) => {
             let what = if count(files) == 2 { "stdout" } else { "output" };
-            let told = format!("ares: its {what} is in {path} on {node}, and can't be read here: {why}");
-            let _ = Printer::new(which).print(format!("{}\n", visible(&told)).as_bytes());
+            if printed.unread.borrow_mut().insert(path.clone()) {
+                let told = format!("{task}its {what} is in {path} on {node}, and can't be read here: {why}.");
+                eprintln!("ares: {}", visible(&told));
+            }
         }
     }
     if follows {
@@ -191,7 +204,7 @@ impl Tail<'_> {
         if changed_ms < self.earliest_ms {
             return Err(io::Error::other("the file of that name is older than the job's start"));
         }
-        let mut printed = self.printed.0.borrow_mut();
+        let mut printed = self.printed.offsets.borrow_mut();
         let mut offset = match (printed.get(self.path), self.which.lines, self.which.tail_bytes) {
             // It was replaced.
             (Some(offset), ..) if *offset > facts.len() => 0,
@@ -206,6 +219,7 @@ impl Tail<'_> {
             printed.insert(self.path.to_owned(), offset);
             let length = new.read(&mut piece)?;
             if length == 0 {
+                self.printed.unread.borrow_mut().remove(self.path);
                 return Ok(changed_ms);
             }
             self.printer.print(&piece[..length])?;

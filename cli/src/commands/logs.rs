@@ -88,7 +88,8 @@ async fn print(follower: &Follower, word: Word, which: Which) -> Outcome {
     if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
         return of_tasks(follower, &job, &array.ranges, which).await;
     }
-    stream_job(follower, job.id, which, Some(&Printed::default())).await?;
+    let printed = Printed::default();
+    stream_job(follower, job.id, which, Some(&printed)).await?;
     if which.follow && has_writers(&job) {
         job = look(follower, job.id).await.unwrap_or_default();
     }
@@ -99,7 +100,12 @@ async fn print(follower: &Follower, word: Word, which: Which) -> Outcome {
             which.rank
         );
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(unread(&printed).unwrap_or(ExitCode::SUCCESS))
+}
+
+/// The exit code if a file with output could not be read.
+fn unread(printed: &Printed) -> Option<ExitCode> {
+    printed.lacks_some().then(|| ExitCode::from(NOT_FOUND))
 }
 
 /// Prints these tasks of an array: one after the other, or side by side if they are followed. Each is tried; the exit code
@@ -132,6 +138,7 @@ async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange]
             }
         }
     }
+    let code = code.or_else(|| unread(printed));
     silent.sort_unstable_by_key(|range| range.first);
     join(&mut silent);
     if silent.is_empty() {
