@@ -178,6 +178,9 @@ fn outputs(cluster: &Cluster, here: &Path) {
     let read = |end: &str| fs::read_to_string(here.join(format!("{job}.{end}"))).expect("it was made");
     assert_eq!((read("out"), read("err")), ("out\n".to_owned(), "err\n".to_owned()));
     assert_eq!(logs(&[&job]).says(&["Its stderr is in ", &format!("/{job}.err on ")]).out, "out\n");
+    let gang = submitted(cluster, here, &["--nodes", "2", "--stdout", "gang", "--", "sh", "-c", "echo rank $RANK"]);
+    cluster.ares(&["wait", &gang]).ok();
+    logs(&["--all-ranks", &gang]).shows(&["0: rank 0\n", "1: rank 1\n"]);
     let unknown = in_dir(cluster, here, &["submit", "--stdout", "%q", "--", "true"], &[]);
     unknown.refused(2, &["--stdout \"%q\": %q stands for nothing", "%j"]);
 }

@@ -142,7 +142,10 @@ pub async fn copy_with_file(
     // The lines of a file that several write can't be told apart.
     let letters = letters(&files.stdout);
     let task_of_file = which.task.filter(|_| letters.contains(['j', 'J', 'a']));
-    let labels = Which { task: task_of_file, all_ranks: which.all_ranks && letters.contains('t'), ..which };
+    // No file takes the output of several machines.
+    let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
+    let is_of_one_rank = letters.contains('t') || shape.is_some_and(|shape| shape.ranks_per_node <= 1);
+    let labels = Which { task: task_of_file, all_ranks: which.all_ranks && is_of_one_rank, ..which };
     let earliest_ms = earliest_ms(&follower.client, job).await;
     let mut tail = Tail { path: &path, which, earliest_ms, printed, printer: Printer::new(labels) };
     let is_new = !printed.offsets.borrow().contains_key(&path);
