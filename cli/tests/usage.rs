@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt;
 use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, Ran, run};
-use crate::http::get;
+use crate::http::{ask, get};
 
 /// Has 150 MiB for a moment, computes, and goes on with 50 MiB that it shares with two workers.
 const WORK: &str = "python3 -c \"
@@ -74,4 +74,9 @@ fn a_job_tells_what_it_uses_and_what_it_has_used() {
     cluster.until("the other one runs", |cluster| usage(cluster, &other)["ranks"][0]["rank"] == 0);
     cluster.kill_agent("gpus");
     cluster.ares(&["show", &other]).ok().shows(&["Uses       on gpus: not known, as its agent did not answer"]);
+    let error = get(&cluster, &format!("/v1/jobs/{other}/usage"))["usage"][0]["error"].to_string();
+    assert!(error.contains("not answer") && !error.contains("output"), "{error}");
+    let array = cluster.submit(&["--hold", "--array", "0-1"], "true");
+    let refusal = ask(&cluster, &format!("GET /v1/jobs/{array}/usage"), "", 404);
+    assert!(refusal.contains("ask for one of its tasks") && !refusal.contains("output"), "{refusal}");
 }

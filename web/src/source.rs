@@ -40,8 +40,7 @@ pub(crate) async fn readable(calls: &Calls, id: u64) -> Result<(v1::Job, Streami
         let mut updates = calls.read(|calls| async move { calls.jobs().watch_job(request).await }).await?;
         match updates.message().await {
             Ok(Some(job)) if job.array.is_some() => {
-                let what =
-                    format!("{id} is an array; its tasks have the output, the first at /v1/jobs/{}/logs", id + 1);
+                let what = format!("{id} is an array; ask for one of its tasks, of which job {} is the first", id + 1);
                 return Err(Problem::missing("id", what).advise("GET /v1/jobs/ID/tasks/INDEX tells the id of a task"));
             }
             Ok(Some(job)) => return Ok((job, updates)),
@@ -101,10 +100,10 @@ impl Source {
     pub(crate) fn agent(&self, host: &dyn Host) -> Result<Transport, Problem> {
         // Without a permit an agent on this machine would go by the account of the replica.
         if host.is_secure() && self.permit.is_none() {
-            let what = "this replica can't give a permit for the output yet: ask another one";
+            let what = "this replica can't give a permit for the job's machines yet: ask another one";
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::STOPPING, what));
         }
-        let unknown = || Problem::not_found(format!("node {}, which has the output, is no longer known", self.node));
+        let unknown = || Problem::not_found(format!("node {} of this attempt is no longer known", self.node));
         host.agent(&self.node).ok_or_else(unknown)
     }
 
@@ -129,7 +128,7 @@ impl Source {
                 Problem::new(StatusCode::CONFLICT, reason::LEVEL_TOO_OLD, what)
             }
             _ => {
-                let what = format!("the agent of node {}, which has the output, does not answer: {message}", self.node);
+                let what = format!("the agent of node {} does not answer: {message}", self.node);
                 Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::NODE_NOT_READY, what)
             }
         }
