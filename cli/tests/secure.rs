@@ -252,6 +252,9 @@ fn a_copy_of_a_secure_cluster_goes_on_with_its_key_or_by_an_explicit_word() {
     std::fs::copy(cluster.path("r0").join("ca.key"), cluster.path("restored").join("ca.key")).expect("copied");
     cluster.machine("restored", ares(&start));
     cluster.until("its machine came back", is_ready);
+    let stays =
+        ["is released, but stays on hold: ", "; the hold ends in ", &format!("another ares release {job} ends")];
+    assert!(!cluster.ares(&["release", &job]).ok().says(&stays).err.contains("runs twice"));
     cluster.kill_agent("restored");
 
     let dir = cluster.path("opened").display().to_string();

@@ -136,12 +136,12 @@ impl Verb {
         }
     }
 
-    /// `job`: as the reply names it; `begins`: when a released job may start, if that is still to come.
-    fn tell(self, job: &str, begins: Option<String>) {
-        let what = match (self, begins) {
+    /// `job`: as the reply names it; `waits`: what is told of a released job that can't start yet.
+    fn tell(self, job: &str, waits: Option<String>) {
+        let what = match (self, waits) {
             (Verb::Cancel, _) => "is being cancelled".to_owned(),
             (Verb::Hold, _) => "does not start until it is released; what runs goes on".to_owned(),
-            (Verb::Release, Some(begins)) => format!("may start from {begins} on"),
+            (Verb::Release, Some(waits)) => waits,
             (Verb::Release, None) => "may start".to_owned(),
             (Verb::Requeue, _) => "goes back to its place in the queue".to_owned(),
         };
@@ -255,8 +255,8 @@ impl Work<'_> {
     /// `told`: arrays with a task that was refused as all that have not started are, and how many more were.
     async fn job(&mut self, job: JobRef, told: &mut BTreeMap<u64, u32>) {
         match steer(self.client, self.verb, job).await {
-            Ok((job_id, begins)) => {
-                self.verb.tell(&name(self.client, job).await, begins);
+            Ok((job_id, waits)) => {
+                self.verb.tell(&name(self.client, job).await, waits);
                 self.done.jobs.push(job_id);
             }
             Err(failure) => {
@@ -319,17 +319,22 @@ fn ends_already(job: JobRef, ending: &str, failure: Failure) -> Failure {
     Failure { message: format!("job {job} {what}"), ..failure }.advise(then)
 }
 
-/// Returns the job's id, and when it may start if it has just been released and waits for a time.
+/// What is told of a job that can't start yet though it was just released; `before` and `after`: the job around that.
+fn still_waits(job: JobRef, before: &v1::Job, after: &v1::Job) -> Option<String> {
+    if after.reason.contains(RESTORED) {
+        let then = format!("If nothing of the old cluster runs, another ares release {job} ends that hold at once");
+        return Some(format!("is released, but stays {}. {then}", after.reason));
+    }
+    warn_after_restore(job, &before.reason);
+    begins(before, jiff::Timestamp::now().as_millisecond()).map(|begins| format!("may start from {begins} on"))
+}
+
+/// Returns the job's id, and for a release what [`still_waits`] tells.
 async fn steer(client: &Client, verb: Verb, job: JobRef) -> Result<(u64, Option<String>), Failure> {
     let job_id = job.resolve(client).await?;
     let (request_id, user) = (proto::request_id(), user());
     let look = async || client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
-    let mut begin = None;
-    if verb == Verb::Release {
-        let found = look().await;
-        warn_after_restore(job, &found.reason);
-        begin = begins(&found, jiff::Timestamp::now().as_millisecond());
-    }
+    let before = if verb == Verb::Release { look().await } else { v1::Job::default() };
     let steer = v1::SteerJobRequest { request_id: request_id.clone(), job_id, user: user.clone() };
     let done = match verb {
         Verb::Cancel => client.cancel_job(v1::CancelJobRequest { request_id, job_id, user }).await.map(drop),
@@ -338,10 +343,8 @@ async fn steer(client: &Client, verb: Verb, job: JobRef) -> Result<(u64, Option<
         Verb::Requeue => client.requeue_job(steer).await.map(drop),
     };
     match done {
-        Ok(()) if verb == Verb::Release && look().await.reason.contains(RESTORED) => {
-            Ok((job_id, Some("the end of its hold after the cluster's restore".to_owned())))
-        }
-        Ok(()) => Ok((job_id, begin)),
+        Ok(()) if verb == Verb::Release => Ok((job_id, still_waits(job, &before, &look().await))),
+        Ok(()) => Ok((job_id, None)),
         Err(error) if error.reason() == proto::reason::ALREADY_DECIDED.name => {
             Err(ends_already(job, &look().await.ending, error.into()))
         }
