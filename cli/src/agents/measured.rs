@@ -19,6 +19,7 @@ const LISTED_GPUS: usize = 16;
 /// From this age on a look at a GPU is told with its age.
 const OLD_MS: u64 = 30_000;
 const SILENT: &str = "its agent did not answer in time";
+const NO_LOAD: &str = "no load was seen: the agent looks every 10 s, and simulated GPUs have none unless one is set";
 
 /// One machine of a running job.
 pub struct Measured {
@@ -86,7 +87,7 @@ pub fn lines(all: &[Measured]) -> Vec<(String, String)> {
         lines.push(("Uses".to_owned(), format!("on {}: {uses}", machine.node)));
         let Some(told) = machine.told.as_ref().ok().filter(|_| !machine.gpus.is_empty()) else { continue };
         if told.gpus.is_empty() {
-            lines.push(("  GPUs".to_owned(), "not seen yet: the agent looks every 10 s".to_owned()));
+            lines.push(("  GPUs".to_owned(), NO_LOAD.to_owned()));
         } else if are_few {
             let line = |(slot, _, seen): (u32, &str, Option<&v1::MeasuredGpu>)| {
                 (
@@ -162,7 +163,8 @@ mod tests {
             "  GPU 1 not seen",
         ];
         assert_eq!(text(&[machine(2, 1)]), told);
-        assert!(text(&[machine(2, 0)])[1].starts_with("  GPUs not seen yet"));
+        let unseen = &text(&[machine(2, 0)])[1];
+        assert!(unseen.starts_with("  GPUs no load was seen") && unseen.contains("simulated"), "{unseen}");
         assert_eq!(machine(2, 1).json()["gpus"][1]["busy_pct"], Value::Null);
         let silent = Measured { told: Err(SILENT), ..machine(2, 2) };
         assert_eq!((&silent.json()["error"], &silent.json()["ranks"]), (&json!(SILENT), &json!([])));
