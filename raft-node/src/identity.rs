@@ -12,6 +12,7 @@ use rustix::fs::{FlockOperation, flock, syncfs};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
+use crate::hard_links;
 use crate::place::{self, Place};
 
 pub use crate::place::LOG_DIR;
@@ -257,9 +258,16 @@ impl Home {
     }
 
     /// Whether the directory is the replica's own or a copy. A directory without a note of its place, or an accepted
-    /// copy, is noted as the replica's own.
+    /// copy, is noted as the replica's own. Files with another name become its own in any case.
     pub(crate) fn place(&self, accepts_copy: bool) -> Result<Place, IdentityError> {
         let found = place::wake(&self.dir).map_err(io_error("look where it lies", &self.dir))?;
+        let linked = hard_links::find(&self.dir);
+        for path in &linked {
+            hard_links::make_own(path).map_err(io_error("make a copy of its own of the hard link", path))?;
+        }
+        if !linked.is_empty() {
+            tracing::info!(files = linked.len(), "hard links in this replica's directory are files of its own now");
+        }
         if found == Place::Copy {
             // Tools that copy files don't sync them.
             File::open(&self.dir).and_then(|dir| Ok(syncfs(&dir)?)).map_err(io_error("sync", &self.dir))?;
@@ -272,7 +280,7 @@ impl Home {
                  unless enough of the other replicas have them"
             );
         }
-        if found != Place::Own
+        if (found != Place::Own || !linked.is_empty())
             && let Err(error) = place::settle(&self.dir)
         {
             tracing::warn!(dir = %self.dir.display(), %error, "where the directory lies was not noted");

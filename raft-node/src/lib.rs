@@ -19,6 +19,7 @@ pub mod backup;
 #[cfg_attr(feature = "simulated", allow(unused_imports, reason = "replicas meet in the simulator's network"))]
 mod callers;
 mod clocks;
+mod hard_links;
 pub mod identity;
 mod keys;
 pub mod leader;

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use crate::support::{Group, SOON, until};
-use raft_node::identity::{IdentityError, LOG_DIR};
+use raft_node::identity::{IMAGE_DIR, IdentityError, LOG_DIR};
 use raft_node::replica::{Mode, StartError};
 
 fn copy(from: &Path, to: &Path) {
@@ -110,6 +110,31 @@ async fn a_copy_in_a_group_of_one_is_not_held_up() {
     leads.await.expect("there is no other member to ask");
     group.open_session(2).await;
     group.stop_all().await;
+}
+
+/// The other names stand for those in the directory of a replica that stays down.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_is_written_through_a_hard_link() {
+    let mut group = Group::of(1).await;
+    group.open_session(1).await;
+    group.stop(0).await;
+    let dir = group.places[0].dir.clone();
+    let mut others = Vec::new();
+    for entry in [LOG_DIR, IMAGE_DIR].into_iter().flat_map(|part| std::fs::read_dir(dir.join(part)).expect("listed")) {
+        let (path, other) = (entry.expect("listed").path(), dir.with_extension(others.len().to_string()));
+        if path.is_file() {
+            std::fs::hard_link(&path, &other).expect("linked");
+            others.push((std::fs::read(&other).expect("read"), other, path));
+        }
+    }
+    group.resume(0).await;
+    group.open_session(2).await;
+    assert_eq!(sessions(&group, 0), 2);
+    group.stop_all().await;
+    assert!(others.len() > 4);
+    for (bytes, other, path) in others {
+        assert!(std::fs::read(other).expect("read") == bytes, "{} was written in place", path.display());
+    }
 }
 
 /// As a block device does that is put back as a whole.

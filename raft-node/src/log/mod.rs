@@ -47,6 +47,11 @@ pub use frame::MAX_DATA;
 #[cfg(feature = "simulated")]
 pub(crate) use writer::ByHand;
 
+/// Whether this file of a closed log only keeps space, and is made anew if it is missing.
+pub(crate) fn holds_nothing(path: &Path) -> bool {
+    path.ends_with(spare::FILE) || path.ends_with(reserve::FILE)
+}
+
 /// Identifies an entry. Entries with the same id are the same on every replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct EntryId {

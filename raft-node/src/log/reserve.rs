@@ -10,7 +10,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 
 use super::space::{is_ample, is_full, write_zeros};
 
-const FILE: &str = "reserve";
+pub(super) const FILE: &str = "reserve";
 
 /// Releases the space that an earlier run left in reserve; false if there was none.
 pub(super) fn release(dir: &Path) -> bool {

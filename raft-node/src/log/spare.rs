@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::space::{is_ample, is_zero, write_zeros};
 
+pub(super) const FILE: &str = "spare";
 /// Bytes of zeros before each sync. A sync of the log waits for one such piece at most, not for the whole file.
 const STEP: u64 = 1 << 20;
 /// Time until the next try after a failure.
@@ -35,14 +36,7 @@ pub(super) struct SpareFile {
 
 impl Spare {
     pub(super) fn new(dir: &Path, bytes: u64) -> Spare {
-        Spare {
-            path: dir.join("spare"),
-            bytes,
-            ready: None,
-            maker: None,
-            next_try: Instant::now(),
-            stop: Arc::default(),
-        }
+        Spare { path: dir.join(FILE), bytes, ready: None, maker: None, next_try: Instant::now(), stop: Arc::default() }
     }
 
     /// Starts to make a spare file if there is none. Does not block.
