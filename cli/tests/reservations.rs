@@ -110,3 +110,18 @@ fn refusals(cluster: &Cluster) {
     create(&["z", "--maintenance", "--nodes", "gpus", "--start", "now+1h", "--duration", "1h"]).ok();
     cluster.ares(&["submit", "--reservation", "z", "--", "true"]).refused(4, &["RESERVATION_DENIED", "maintenance"]);
 }
+
+/// A secure cluster can remove a machine at once.
+#[test]
+fn the_removal_of_a_machine_names_its_reservations() {
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    ["n1", "n2"].into_iter().for_each(|name| cluster.agent(name, &[]));
+    cluster.until("both have joined", |cluster| cluster.json(&["nodes"])[1].is_object());
+    for (name, nodes, start) in [("both", "n1,n2", "now+1h"), ("its", "n1", "now+3h"), ("other", "n2", "now+3h")] {
+        let create = ["reservation", "create", name, "--maintenance", "--nodes", nodes, "--start", start];
+        cluster.ares(&[&create[..], &["--duration", "1h"]].concat()).ok();
+    }
+    let told = ["Reservation both loses it", "has 1 machine left", "Reservation its is deleted"];
+    let removed = cluster.ares(&["node", "remove", "n1", "--shut-out"]).ok().says(&told);
+    assert!(!removed.err.contains("Reservation other"), "{removed:?}");
+}

@@ -168,7 +168,7 @@ enum Verb {
         #[arg(long)]
         gpus: bool,
     },
-    /// Out of all lists, for a machine that is gone for good; if its agent comes back, it is shown again, in a secure cluster only
+    /// Out of all lists and reservations, for a machine that is gone for good; if its agent comes back, it is shown again, in a secure cluster only
     /// with a new invitation
     #[command(alias = "delete")]
     Remove {
@@ -329,15 +329,41 @@ async fn remove(client: &Client, node: String, shut_out: bool) -> Result<Done, F
         shut_out,
         ..Default::default()
     };
+    let before = reservations(client).await;
     client.set_node_admin(admin).await?;
-    let also = shut_out.then(|| {
+    let mut also = left_reservations(client, &node, before).await;
+    also.extend(shut_out.then(|| {
         format!(
             "Its jobs start elsewhere once their leases are over, if its KILL is pidns; ares node confirm-dead {node}, your word that it is off, ends \
              them at once."
         )
-    });
+    }));
     let what = if shut_out { "is refused from now on" } else { "is shown no more" }.to_owned();
-    Ok(Done { node, what, also })
+    Ok(Done { node, what, also: (!also.is_empty()).then(|| also.join("\n")) })
+}
+
+/// `None` if the cluster does not tell.
+async fn reservations(client: &Client) -> Option<Vec<v1::Reservation>> {
+    Some(client.list_reservations(v1::ListReservationsRequest::default()).await.ok()?.reservations)
+}
+
+/// A sentence for each reservation that had the machine `before` it was removed, and has it no more.
+async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::Reservation>>) -> Vec<String> {
+    let has_it = |reservation: &v1::Reservation| reservation.nodes.iter().any(|name| name == node);
+    let had: Vec<_> = before.into_iter().flatten().filter(has_it).collect();
+    if had.is_empty() {
+        return Vec::new();
+    }
+    let Some(now) = reservations(client).await else { return Vec::new() };
+    let told = |v1::Reservation { name, .. }| match now.iter().find(|now| now.name == name) {
+        Some(now) if has_it(now) => None,
+        Some(now) => {
+            let left = counted(u32::try_from(now.nodes.len()).unwrap_or(u32::MAX), "machine");
+            Some(format!("Reservation {name} loses it, also if it joins again, and has {left} left."))
+        }
+        None => Some(format!("Reservation {name} is deleted, since it had no other machine.")),
+    };
+    had.into_iter().filter_map(told).collect()
 }
 
 async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Result<Done, Failure> {
