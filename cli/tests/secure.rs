@@ -249,9 +249,14 @@ fn a_copy_of_a_secure_cluster_goes_on_with_its_key_or_by_an_explicit_word() {
     // Whatever else is lost, its state tells.
     std::fs::remove_file(cluster.path("restored").join("ca.key")).expect("it was there");
     run(ares(&start)).refused(1, &["ca.key", "copy this file from another replica", "--open"]);
-    std::fs::copy(cluster.path("r0").join("ca.key"), cluster.path("restored").join("ca.key")).expect("copied");
+    let (key, note) = (cluster.path("restored/ca.key"), cluster.path("restored/copied-ca"));
+    std::fs::write(&key, trust::Key::generate().expect("a key").to_bytes()).expect("written");
+    let (right, rotated) = (format!("env has ARES_CA={}", cluster.ca), format!("delete {}", note.display()));
+    run(ares(&start)).refused(1, &["restored/ca.key: it is the key of CA ", &right, &rotated]);
+    std::fs::copy(cluster.path("r0").join("ca.key"), &key).expect("copied");
     cluster.machine("restored", ares(&start));
     cluster.until("its machine came back", is_ready);
+    assert!(!note.exists(), "it may get another CA");
     let stays =
         ["is released, but stays on hold: ", "; the hold ends in ", &format!("another ares release {job} ends")];
     assert!(!cluster.ares(&["release", &job]).ok().says(&stays).err.contains("runs twice"));

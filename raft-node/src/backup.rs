@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::Stream;
+use futures::{Stream, StreamExt, TryStreamExt};
 use proto::{Secret, v1};
 use serde::Serialize;
 use statemachine::record::LogPosition;
@@ -35,12 +35,14 @@ impl Replica {
         self.shared().mark.of(request, within).await
     }
 
-    /// A snapshot that holds the entry `at_least`, in parts for the wire.
+    /// A snapshot that holds the entry `at_least`, in parts for the wire, which name the cluster's CA.
     pub(crate) async fn snapshot_parts(
         &self,
         at_least: u64,
     ) -> Result<impl Stream<Item = v1::SnapshotPart> + Send + 'static, Status> {
-        Ok(parts::file_parts(service::snapshot_of(self.raft(), self.shared(), at_least).await?))
+        let ca = self.tls().map(|tls| tls.ca().to_string()).unwrap_or_default();
+        let parts = parts::file_parts(service::snapshot_of(self.raft(), self.shared(), at_least).await?);
+        Ok(parts.map(move |part| v1::SnapshotPart { ca: ca.clone(), ..part }))
     }
 }
 
@@ -86,11 +88,14 @@ pub async fn receive(
     let mut aside = path.as_os_str().to_owned();
     aside.push(".unfinished");
     let aside = PathBuf::from(aside);
+    let mut ca = None;
+    let parts = parts.inspect_ok(|part| ca = part.ca.parse().ok());
     let received = parts::receive_files(&aside, parts).await.map_err(BackupError::Broken);
     let moved = received.and_then(|files| {
         // The copy holds the jobs' environments.
         close_to_others(files.dir())?;
         server::keep_old_token(files.dir(), join_token)?;
+        keys::note_copied(files.dir(), ca).map_err(io_error("note the CA in", path))?;
         std::fs::rename(files.dir(), path).map_err(io_error("rename to", path))?;
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         std::fs::File::open(parent).and_then(|dir| dir.sync_all()).map_err(io_error("sync", parent))?;
@@ -231,6 +236,7 @@ pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
     let keeps_token = server::hand_down_token(wanted.backup, wanted.dir)?;
     if state.is_secure() {
         keys::await_old(wanted.dir).map_err(io_error("create", &wanted.dir.join(keys::FILE)))?;
+        keys::note_copied(wanted.dir, keys::copied(wanted.backup)).map_err(io_error("note the CA in", wanted.dir))?;
     }
     home.close_to_others();
     home.write(&identity)?;

@@ -18,6 +18,8 @@ pub(crate) const FILE: &str = "ca.key";
 pub(crate) const NEXT: &str = "next-ca.key";
 /// The key of the CA before, as long as its certificates count.
 pub(crate) const FORMER: &str = "former-ca.key";
+/// The CA of a copy's cluster: in the copy, and in a directory restored from it until that has started with the key.
+const COPIED: &str = "copied-ca";
 /// The line in `env` that names the CA to clients and agents.
 pub(crate) const ENV_CA: &str = "export ARES_CA=";
 
@@ -78,6 +80,31 @@ pub(crate) fn await_old(dir: &Path) -> io::Result<()> {
     }
 }
 
+pub(crate) fn note_copied(dir: &Path, ca: Option<Ca>) -> io::Result<()> {
+    ca.map_or(Ok(()), |ca| write_private(&dir.join(COPIED), format!("{ca}\n").as_bytes()))
+}
+
+pub(crate) fn copied(dir: &Path) -> Option<Ca> {
+    fs::read_to_string(dir.join(COPIED)).ok()?.trim().parse().ok()
+}
+
+/// Refuses the key of another CA in a restored directory: no machine would come back, and those of that CA would be let in.
+fn check_copied(dir: &Path, keys: &Keys) -> Result<(), StartError> {
+    let (Some(wanted), found, note) = (copied(dir), keys.tls.ca(), dir.join(COPIED)) else { return Ok(()) };
+    if found != wanted {
+        let what = format!(
+            "it is the key of CA {found}, and this replica goes on from a copy of a cluster with CA {wanted}. Copy {FILE} from the directory \
+             of an old replica, whose file env has ARES_CA={wanted}. Only if that cluster got this key by ares cluster rotate after the copy, \
+             delete {}",
+            note.display()
+        );
+        return Err(StartError::Key { path: dir.join(FILE), what });
+    }
+    // The cluster may get another CA from now on.
+    let removed = fs::remove_file(&note).and_then(|()| fs::File::open(dir)?.sync_all());
+    removed.map_err(|error| StartError::Key { path: note, what: error.to_string() })
+}
+
 /// The error of a replica of a secure cluster without the key.
 pub(crate) fn missing(dir: &Path) -> StartError {
     let what = match is_awaited(dir) {
@@ -122,6 +149,12 @@ fn authority(dir: &Path, file: &str) -> Result<Option<Authority>, StartError> {
 /// The directory's key. A new replica of a secure cluster makes one, or gets it from the replica that it joins, as does
 /// one that lost it.
 pub(crate) async fn find(options: &Options, is_new: bool) -> Result<Option<Keys>, StartError> {
+    let keys = find_any(options, is_new).await?;
+    keys.iter().try_for_each(|keys| check_copied(&options.dir, keys))?;
+    Ok(keys)
+}
+
+async fn find_any(options: &Options, is_new: bool) -> Result<Option<Keys>, StartError> {
     let failed = |what: String| StartError::Key { path: options.dir.join(FILE), what };
     let kept = kept(&options.dir)?;
     let awaits = is_awaited(&options.dir);
@@ -160,7 +193,7 @@ pub(crate) async fn ask(addr: &str, tls: Tls, secret: &Secret) -> Result<(Key, S
 
 /// Takes the keys over into the directory of a replica that continues in place of another one.
 pub(crate) fn inherit(from: &Path, to: &Path) -> io::Result<()> {
-    for file in [FILE, FORMER, NEXT] {
+    for file in [FILE, FORMER, NEXT, COPIED] {
         match fs::read(from.join(file)) {
             Ok(key) => write_private(&to.join(file), &key)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}

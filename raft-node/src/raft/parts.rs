@@ -12,7 +12,7 @@ use proto::v1::{FileChunk, SnapshotPart};
 use statemachine::storage::snapshot::MANIFEST;
 use statemachine::storage::{self, Incoming, Snapshot, StorageError};
 use tokio::task::JoinError;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::wire::{self, SnapshotHeader};
 use crate::runtime::blocking;
@@ -31,7 +31,7 @@ pub fn snapshot_parts(
     files: Snapshot,
     missing: Option<Vec<String>>,
 ) -> impl Stream<Item = SnapshotPart> + Send + 'static {
-    let header = SnapshotPart { what: Some(What::Header(wire::encode(&header))) };
+    let header = SnapshotPart { what: Some(What::Header(wire::encode(&header))), ca: String::new() };
     let parts = async move {
         match is_whole(files.clone()).await {
             true => parts_of(Reading::new(files, missing.as_deref())).boxed(),
@@ -74,7 +74,9 @@ fn parts_of(reading: Reading) -> impl Stream<Item = SnapshotPart> + Send + 'stat
         let dir = reading.files.dir().to_owned();
         let read = blocking(move || reading.next().map(|chunk| chunk.map(|chunk| (chunk, reading)))).await;
         match read.map_err(io::Error::other).flatten() {
-            Ok(chunk) => chunk.map(|(chunk, reading)| (SnapshotPart { what: Some(What::Chunk(chunk)) }, Some(reading))),
+            Ok(chunk) => chunk.map(|(chunk, reading)| {
+                (SnapshotPart { what: Some(What::Chunk(chunk)), ca: String::new() }, Some(reading))
+            }),
             Err(err) => {
                 tracing::warn!(dir = %dir.display(), %err, "a snapshot could not be read to its end");
                 None
@@ -123,11 +125,14 @@ impl Reading {
 }
 
 /// Writes received files below `root`. Returns the snapshot once it is whole, verified and durable.
-pub async fn receive_files(root: &Path, mut parts: Streaming<SnapshotPart>) -> Result<Snapshot, Status> {
+pub async fn receive_files(
+    root: &Path,
+    mut parts: impl Stream<Item = Result<SnapshotPart, Status>> + Unpin,
+) -> Result<Snapshot, Status> {
     let root = root.to_owned();
     let mut incoming = written(blocking(move || Incoming::new(&root)).await)?;
     let mut is_complete = false;
-    while let Some(SnapshotPart { what }) = parts.message().await? {
+    while let Some(SnapshotPart { what, .. }) = parts.next().await.transpose()? {
         let Some(What::Chunk(chunk)) = what else {
             return Err(Status::invalid_argument("a snapshot has one header"));
         };
