@@ -135,10 +135,9 @@ pub fn of_deadlines<T>(boot: impl FnOnce() -> T, monotonic: impl FnOnce() -> T) 
     if planted(Bug::MonotonicClock) { monotonic() } else { boot() }
 }
 
-/// Milliseconds since 1970, for display only.
+/// Milliseconds since 1970; no lease depends on it. It is read through libc, so that libfaketime can shift it.
 pub fn wall_ms() -> u64 {
-    let now = clock_gettime(ClockId::Realtime);
-    now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / 1_000_000
+    std::time::UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as u64)
 }
 
 #[cfg(test)]
