@@ -185,7 +185,7 @@ test("ten thousand machines", async (t) => {
       return (await text(page, "#sentence")).startsWith(`${begin}; 1 machine is silent; 300 jobs wait, the next starts within`);
     });
     assert.match(await text(page, "#attention"), /gpu-09999 is silent.*gpu-00005 is sick: GPU 3 is QUARANTINED: Xid 48/);
-    assert.match(await text(page, ".jobs tbody tr"), /within .* needs /);
+    assert.match(await text(page, ".jobs tbody tr"), /within .*needs /);
     assert.ok((await page.$$eval("*", (all) => all.length)) < 8_000, "the page stays small");
   });
 
