@@ -72,7 +72,7 @@ fn output_files_and_tasks_come_through_a_replica() {
         assert_eq!(ask(&cluster, &format!("GET /v1/jobs/{}/logs", task["id"]), "", 200), wanted);
     }
     let whole = refused(&cluster, &format!("GET {array}/logs"), &Value::Null, 404);
-    assert_eq!(ask(&cluster, &format!("GET {}", whole.rsplit(' ').next().expect("a path")), "", 200), "a\nb\n");
+    assert!(whole.contains(&format!("job {} is the first", id + 1)), "{whole}");
     let again = sent(&cluster, &format!("POST {array}/resubmit"), &json!({ "indexes": [[1, 1]] }), 201);
     for task in [format!("{id}_1"), format!("{}_1", again["submitted"][0])] {
         let shown = cluster.json(&["show", &task]);
