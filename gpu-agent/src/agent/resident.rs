@@ -45,9 +45,12 @@ pub fn keep_near(shim: &mut [OsString]) {
     }
 }
 
-/// A program that can't be looked at can't be copied either.
+/// Some file systems of FUSE don't answer the question. Without /proc there is no program to copy.
 fn is_local(program: &Path) -> bool {
-    statfs(program).ok().is_none_or(|system| u32::try_from(system.f_type).is_ok_and(|kind| LOCAL.contains(&kind)))
+    match statfs(program) {
+        Ok(system) => u32::try_from(system.f_type).is_ok_and(|kind| LOCAL.contains(&kind)),
+        Err(errno) => errno == Errno::NOENT,
+    }
 }
 
 fn tried_copy(shim: &[OsString]) -> Result<File, String> {
@@ -97,5 +100,6 @@ mod tests {
     fn only_known_file_systems_count_as_local() {
         assert!(is_local(Path::new(&path_of(&copy(Path::new("/dev/null")).unwrap()))));
         assert!(!is_local(Path::new("/proc/version")));
+        assert!(!is_local(Path::new("/dev/null/refused")), "no answer");
     }
 }
