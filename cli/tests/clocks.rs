@@ -38,8 +38,10 @@ fn machines_and_clients_with_clocks_years_off_join_and_run_jobs() {
         // A request id that is a text holds no time.
         for by in ["+0", "+20y", "-20y"] {
             let id = format!("{name}{by}");
-            let job = cluster.command(&["run", "--quiet", "--request-id", &id, "--nodelist", name, "--", "echo", "hi"]);
-            assert_eq!(run(shifted(job, by)).ok().out, "hi\n", "on {name}, from a client at {by}");
+            let typed = |words: &[&str]| run(shifted(cluster.command(words), by)).ok().out;
+            let job = typed(&["submit", "--request-id", &id, "--nodelist", name, "--", "echo", "hi"]);
+            typed(&["wait", job.trim()]);
+            assert_eq!(typed(&["logs", job.trim()]), "hi\n", "on {name}, from a client at {by}");
         }
     }
     // An id of its own holds the client's time, by which the cluster forgets it.

@@ -74,7 +74,7 @@ fn a_machine_says_that_its_proc_is_gone() {
     let (dir, hide, show) = (cluster.path("n1"), cluster.path("hide"), cluster.path("show"));
     // In the agent's mount namespace, for as long as the test's directory is there.
     let script = r#"wait_for() { until [ -e "$1" ]; do [ -d "${1%/*}" ] || exit; sleep 0.1; done; }
-        (wait_for "$HIDE"; mount -t tmpfs none /proc; wait_for "$SHOW"; umount -l /proc) &
+        (wait_for "$HIDE"; mount -t tmpfs none /proc; wait_for "$SHOW"; mount -t proc proc /proc) &
         exec "$@""#;
     let mut apart = Command::new("unshare");
     apart.args(["-m", "sh", "-c", script, "sh", env!("CARGO_BIN_EXE_ares")]).env("HIDE", &hide).env("SHOW", &show);

@@ -111,10 +111,9 @@ fn refusals(cluster: &Cluster) {
     cluster.ares(&["submit", "--reservation", "z", "--", "true"]).refused(4, &["RESERVATION_DENIED", "maintenance"]);
 }
 
-/// A secure cluster can remove a machine at once.
 #[test]
 fn the_removal_of_a_machine_names_its_reservations() {
-    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    let mut cluster = Cluster::start();
     ["n1", "n2"].into_iter().for_each(|name| cluster.agent(name, &[]));
     cluster.until("both have joined", |cluster| cluster.json(&["nodes"])[1].is_object());
     for (name, nodes, start) in [("both", "n1,n2", "now+1h"), ("its", "n1", "now+3h"), ("other", "n2", "now+3h")] {
@@ -122,6 +121,11 @@ fn the_removal_of_a_machine_names_its_reservations() {
         cluster.ares(&[&create[..], &["--duration", "1h"]].concat()).ok();
     }
     let told = ["Reservation both loses it", "has 1 machine left", "Reservation its is deleted"];
-    let removed = cluster.ares(&["node", "remove", "n1", "--shut-out"]).ok().says(&told);
+    cluster.kill_agent("n1");
+    let mut removed = None;
+    cluster.until("it has been silent for long enough", |cluster| {
+        removed.insert(cluster.ares(&["node", "remove", "n1"])).code == 0
+    });
+    let removed = removed.expect("it was typed").says(&told);
     assert!(!removed.err.contains("Reservation other"), "{removed:?}");
 }
