@@ -80,8 +80,29 @@ impl<'a> Waiting<'a> {
         let is_others = |job: JobId| state.jobs.get(&job).is_some_and(|other| other.value.tenant != self.job.tenant);
         let others_run = state.leases.iter().any(|(_, lease)| is_others(lease.value.task.job));
         let asks = tenant.used.of_type(gpu_type).saturating_add(self.shape.gpus());
+        let later = self.later_in_guarantee(gpu_type, asks.saturating_sub(most));
+        let later =
+            later.map_or_else(String::new, |jobs| format!("; it would be within that without {jobs}, submitted later"));
         let (name, gpu_type) = (&tenant.name, state.gpu_type_name(gpu_type));
-        others_run.then(|| format!("no job ends for it: {name} would use {asks} of {most} guaranteed {gpu_type}"))
+        others_run
+            .then(|| format!("no job ends for it: {name} would use {asks} of {most} guaranteed {gpu_type}{later}"))
+    }
+
+    /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPUs together.
+    fn later_in_guarantee(&self, gpu_type: GpuTypeId, gpus: u32) -> Option<String> {
+        let is_later = |other: &Job| other.tenant == self.job.tenant && other.seq > self.job.seq;
+        let (mut found, mut lacking) = (Vec::new(), gpus);
+        for (token, lease) in self.state.leases.range(..).rev() {
+            let has = lease.value.amounts.of_type(gpu_type);
+            if has > 0 && self.state.jobs.get(&lease.value.task.job).is_some_and(|other| is_later(&other.value)) {
+                found.push(*token);
+                lacking = lacking.saturating_sub(has);
+                if lacking == 0 {
+                    return self.jobs_of(found.into_iter());
+                }
+            }
+        }
+        None
     }
 
     /// Why a job within its guarantee waits.

@@ -77,7 +77,7 @@ impl Waiting<'_> {
     }
 
     /// "job 7", "jobs 7, 9"; `None` if there is none.
-    fn jobs_of(&self, leases: impl Iterator<Item = Token>) -> Option<String> {
+    pub fn jobs_of(&self, leases: impl Iterator<Item = Token>) -> Option<String> {
         let ids: Vec<String> =
             leases.filter_map(|token| Some(self.state.leases.get(&token)?.value.task.job.to_string())).collect();
         let word = if ids.len() == 1 { "job" } else { "jobs" };

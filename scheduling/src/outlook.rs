@@ -75,6 +75,8 @@ pub(crate) struct Look {
     pub later: BTreeMap<TaskKey, PlannedStart>,
     /// The jobs for which machines are kept, up to this one.
     pub kept_for: Vec<JobId>,
+    /// The job of its tenant to which it must leave room within the guarantee.
+    pub behind: Option<JobId>,
     /// The cost, in steps.
     pub steps: u64,
     /// The steps did not last for the starts of all tasks before it.
@@ -219,6 +221,7 @@ impl Look {
         let (mut starts, cut_short) = cycle.estimate(steps.starts, Some(task));
         let steps = cycle.steps;
         let coming = cycle.coming.by_tenant().clone();
+        let behind = waiting_task(state, task).and_then(|(job, _)| cycle.first_before(job, &state.cut_of(&job.spec)));
         let Plan { mut places, mut reasons, planned_starts, preempts, .. } = cycle.plan;
         let placed = places.pop_if(|place| place.task == task);
         let reason = reasons.pop_if(|(last, _)| *last == task).map(|(_, reason)| reason);
@@ -232,6 +235,7 @@ impl Look {
             coming,
             later: starts,
             kept_for: planned_starts.into_iter().map(|start| start.task.job).collect(),
+            behind: behind.map(|first| first.job),
             steps,
             cut_short,
         }

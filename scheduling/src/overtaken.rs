@@ -82,15 +82,16 @@ impl Waiting<'_> {
             return format!("{tenant} is within its guarantee");
         }
         let tenants = state.tenants.get(&first.tenant).zip(state.tenants.get(&job.tenant));
+        let is_smaller = first.spec.shape.gpus() < self.shape.gpus();
         let why = match tenants.filter(|_| is_fair && first.tenant != job.tenant) {
             Some((theirs, own)) if uses_less_now(state, theirs, own) => "tenants take turns",
-            Some(_) => "its tenant had the turn then, or these GPUs were not kept for this job",
             None if first.spec.priority > job.spec.priority => "its priority is higher",
             None if first.spec.nice() < job.spec.nice() => "its --nice is lower",
-            None if first.spec.limit_ms == 0 => "no machines were kept for this one",
+            _ if is_smaller => "it asks for less, and found room that was not kept for this job",
+            Some(_) => "its tenant had the turn then",
             None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
-            None if is_fair => "it is short enough, by its limit or by its user's last jobs",
-            None => "it was to end before this one could start",
+            None if is_fair => "it had waited longer for the time that it was likely to take",
+            None => "it found room that was not kept for this job",
         };
         why.to_owned()
     }

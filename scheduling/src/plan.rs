@@ -199,6 +199,11 @@ impl<'a> Cycle<'a> {
                 self.coming.add(state, tenant, &place.parts);
                 self.allowances.add(state, tenant, &takes, until_ms);
                 self.licenses.take(&self.machines, spec);
+                if let Some(Some(first)) = self.firsts.get_mut(&tenant)
+                    && until_ms > first.within_ms
+                {
+                    first.spare = first.spare.saturating_sub(takes.gpus.values().sum());
+                }
                 for part in &place.parts {
                     self.machines.take(part, end, tenant);
                 }
@@ -239,19 +244,23 @@ impl<'a> Cycle<'a> {
         if shape.gpus() < 2 || self.machines.hasty || job.array().is_some() || self.firsts.contains_key(&job.tenant) {
             return;
         }
-        let has_start = self.plan.planned_starts.len() > before;
-        let may = !has_start && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
+        let start = self.plan.planned_starts.get(before);
+        let may = start.is_none() && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
         let within_ms = may.then(|| precedence::within_ms(state, job, shape, &mut self.steps)).flatten();
         let within_ms = within_ms.filter(|at_ms| *at_ms < state.meta.clock_ms.saturating_add(AHEAD_MS));
-        self.plan.firsts.extend(within_ms.map(|_| task.job));
-        self.firsts.insert(job.tenant, within_ms.map(|within_ms| First { job: task.job, within_ms }));
+        let (seen, planned) = ((state, self.machines.unheard), self.planned.by_tenant());
+        let staying = || First::staying(seen, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
+        let first = within_ms.map(|within_ms| First::beyond(task.job, within_ms)).or_else(staying);
+        self.plan.firsts.extend(first.map(|first| first.job));
+        self.firsts.insert(job.tenant, first);
     }
 
     /// The job of its tenant that this one would keep from being within the guarantee.
-    fn first_before(&self, job: &Job, shape: &Shape) -> Option<First> {
+    pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<First> {
         let first = (*self.firsts.get(&job.tenant)?)?;
         let is_itself = self.machines.state.jobs.get(&first.job).is_some_and(|first| first.value.seq == job.seq);
-        (shape.gpus() > 0 && !is_itself && self.machines.room_until(&job.spec) > first.within_ms).then_some(first)
+        (shape.gpus() > first.spare && !is_itself && self.machines.room_until(&job.spec) > first.within_ms)
+            .then_some(first)
     }
 
     /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
@@ -388,6 +397,9 @@ impl<'a> Cycle<'a> {
             self.hopeless.insert(equal, spec.priority);
             return None;
         };
+        if let Some(first) = First::clearing(state, (task.job, job, shape), self.coming.by_tenant()) {
+            self.firsts.insert(tenant, Some(first));
+        }
         self.victims.extend(&made.victims);
         self.promised.add(state, tenant, &made.parts);
         self.coming.add(state, tenant, &made.parts);

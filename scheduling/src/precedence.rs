@@ -1,20 +1,81 @@
 //! Room within a tenant's guarantee for its first job. At its guarantee a tenant gets each GPU back that it frees, and its small
 //! jobs would take these for ever: a larger one before them would never be within the guarantee, and behind other tenants no
 //! machines are kept for it. So the jobs behind it wait until it is within; it then ends jobs that borrow.
+//!
+//! A first job that is within the guarantee stays so if its start rests on that: one later GPU would take its right to end others.
 
-use statemachine::record::Job;
+use std::collections::{BTreeMap, BTreeSet};
+
+use statemachine::account::Amounts;
+use statemachine::record::{Job, NodeAdmin};
 use statemachine::spec::Shape;
-use statemachine::{GpuTypeId, JobId, State};
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId};
 
 use crate::holding::lease_end_ms;
 use crate::order::waiting_tenants;
+use crate::outcome::PlannedStart;
+use crate::quota::used;
+
+/// How long a machine that failed under a job is expected back, in ms: the time of a slow reboot.
+const REBOOT_MS: u64 = 1_800_000;
 
 /// The job for which a tenant's others wait.
 #[derive(Clone, Copy)]
 pub(crate) struct First {
     pub job: JobId,
-    /// Cluster time from which it is within the guarantee at the latest.
+    /// Cluster time from which it needs its room within the guarantee.
     pub within_ms: u64,
+    /// Its latest start, if that is known.
+    pub start_ms: Option<u64>,
+    /// GPUs of the guarantee that jobs behind it may hold beyond `within_ms`.
+    pub spare: u32,
+}
+
+impl First {
+    /// For a job that is not within the guarantee before this time.
+    pub(crate) fn beyond(job: JobId, within_ms: u64) -> Self {
+        Self { job, within_ms, start_ms: Some(within_ms), spare: 0 }
+    }
+
+    /// For a job that is within it, if others are to end for its planned start, or if a machine of its last attempt may be back soon.
+    pub(crate) fn staying(
+        (state, unheard): (&State, &BTreeSet<NodeId>),
+        (task, job, shape): (TaskKey, &Job, &Shape),
+        start: Option<&PlannedStart>,
+        planned: &BTreeMap<TenantId, Amounts>,
+    ) -> Option<Self> {
+        let spare = spare(state, (job, shape), planned)?;
+        let clearing_ms = start.filter(|start| !start.victims.is_empty()).map(|start| start.start_ms);
+        let within_ms = clearing_ms.into_iter().chain(back_ms((state, unheard), task)).min()?;
+        Some(Self { job: task.job, within_ms, start_ms: start.and_then(PlannedStart::known_start_ms), spare })
+    }
+
+    /// For a job that is within it and ends others in this plan. Placements are applied first, and must leave it that right.
+    pub(crate) fn clearing(
+        state: &State,
+        (id, job, shape): (JobId, &Job, &Shape),
+        coming: &BTreeMap<TenantId, Amounts>,
+    ) -> Option<Self> {
+        Some(Self { spare: spare(state, (job, shape), coming)?, ..Self::beyond(id, state.meta.clock_ms) })
+    }
+}
+
+/// What the job leaves of its tenant's guarantee, beside what the plan gives that; `None` if it is not within.
+fn spare(state: &State, (job, shape): (&Job, &Shape), planned: &BTreeMap<TenantId, Amounts>) -> Option<u32> {
+    let tenant = state.tenants.get(&job.tenant).filter(|tenant| !tenant.policy.guaranteed.is_empty())?;
+    let used = used(planned, job.tenant, tenant);
+    let accepted = tenant.policy.guaranteed.iter().filter(|(gpu_type, _)| shape.accepts(**gpu_type));
+    accepted.filter_map(|(of, most)| most.checked_sub(used.of_type(*of).saturating_add(shape.gpus()))).max()
+}
+
+/// Until when a machine is expected back that failed under the task's last attempt, and is still away.
+fn back_ms((state, unheard): (&State, &BTreeSet<NodeId>), task: TaskKey) -> Option<u64> {
+    let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
+    let is_away = |id: &NodeId| {
+        unheard.contains(id) || state.nodes.get(id).is_some_and(|node| node.value.admin != NodeAdmin::Ready)
+    };
+    let left_ms = REBOOT_MS.checked_sub(state.meta.real_ms().saturating_sub(last.ended_ms))?;
+    last.nodes.iter().any(is_away).then(|| state.meta.clock_ms.saturating_add(left_ms))
 }
 
 /// When the job is within its tenant's guarantee, by the time limits of the tenant's running jobs. `None` if it is already, if that

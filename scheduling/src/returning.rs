@@ -2,7 +2,8 @@
 //! its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours behind them. So
 //! these are kept until it is back; then the order decides.
 
-use statemachine::record::{Job, PartState};
+use statemachine::command::PlacePart;
+use statemachine::record::{Job, Part, PartState};
 use statemachine::state::TimerKind;
 use statemachine::{NodeId, State, TaskKey};
 
@@ -26,33 +27,42 @@ struct Returning<'a> {
     back_ms: u64,
     /// The machines that it has left.
     nodes: Vec<NodeId>,
+    /// What it still holds on others.
+    held: Vec<PlacePart>,
 }
 
 fn returning<'a>(state: &'a State, held: &Held) -> Vec<Returning<'a>> {
     let now_ms = state.meta.clock_ms;
     let draining = held.lost().filter_map(|token| {
         let lease = &state.leases.get(&token)?.value;
-        let left = lease.parts.iter().filter(|part| part.state == PartState::Released);
+        let (left, held): (Vec<&Part>, Vec<&Part>) =
+            lease.parts.iter().partition(|part| part.state == PartState::Released);
         let back_ms = lease_end_ms(state, lease).filter(|end_ms| *end_ms <= now_ms.saturating_add(BACK_WITHIN_MS))?;
-        Some((lease.task, back_ms, left.map(|part| part.node).collect()))
+        Some((lease.task, back_ms, left.iter().map(|part| part.node).collect(), held.into_iter().map(again).collect()))
     });
     let soon = state.index.timers.iter().take_while(|timer| timer.due_ms <= now_ms.saturating_add(BACKOFF_MS));
     let backing_off = soon.take(TIMERS).filter_map(|timer| {
         let TimerKind::Retry(task) = timer.what else { return None };
         let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
-        Some((task, timer.due_ms, last.nodes.to_vec()))
+        Some((task, timer.due_ms, last.nodes.clone(), Vec::new()))
     });
-    let of = |(task, back_ms, nodes): (TaskKey, u64, Vec<NodeId>)| {
+    let of = |(task, back_ms, nodes, held): (TaskKey, u64, Vec<NodeId>, Vec<PlacePart>)| {
         let job = state.jobs.get(&task.job).map(|job| &job.value).filter(|job| !state.is_barred(job))?;
-        Some(Returning { task, job, back_ms: back_ms.max(now_ms.saturating_add(1)), nodes })
+        Some(Returning { task, job, back_ms: back_ms.max(now_ms.saturating_add(1)), nodes, held })
     };
     draining.chain(backing_off).filter_map(of).collect()
+}
+
+fn again(part: &Part) -> PlacePart {
+    let (gpu_order, cores_by_numa, devices) =
+        (part.gpu_order.clone(), part.cores_by_numa.clone(), part.devices.clone());
+    PlacePart { node: part.node, epoch: part.epoch, gpu_order, cores_by_numa, mem_mib: part.mem_mib, devices }
 }
 
 impl Cycle<'_> {
     /// Keeps a part for each such task on the machines that it has left, where these have room for one.
     pub(crate) fn keep_for_returning(&mut self) {
-        for Returning { task, job, back_ms, nodes } in returning(self.machines.state, &self.cache.held) {
+        for Returning { task, job, back_ms, nodes, held } in returning(self.machines.state, &self.cache.held) {
             self.plan.returning += 1;
             self.steps += nodes.len() as u64;
             self.machines.look_for(&job.spec);
@@ -63,7 +73,7 @@ impl Cycle<'_> {
                 let (node, free) = self.machines.beside(id, bar).filter(|_| self.machines.takes_leases(id))?;
                 types.iter().find_map(|of| self.machines.part(&mut self.cache.choices, (id, node, &free), shape, *of))
             };
-            let parts: Vec<_> = nodes.into_iter().filter_map(part).take(shape.nodes.into()).collect();
+            let parts: Vec<_> = nodes.into_iter().filter_map(part).chain(held).take(shape.nodes.into()).collect();
             parts.iter().for_each(|part| self.machines.keep(back_ms, until_ms, part.clone()));
             if !parts.is_empty() {
                 self.plan.planned_starts.push(PlannedStart { task, start_ms: back_ms, parts, victims: Vec::new() });

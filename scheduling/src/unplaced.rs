@@ -92,7 +92,7 @@ impl<'a> Cycle<'a> {
             }
         }
         let needs = needs_of(state, shape, self.cache.fleet.allowed(shape));
-        let starts_in_ms = Some(first.within_ms.saturating_sub(state.meta.clock_ms));
+        let starts_in_ms = first.start_ms.map(|start_ms| start_ms.saturating_sub(state.meta.clock_ms));
         Arc::new(Reason::Reserved { needs, job: first.job, starts_in_ms, fits_ms: None, may_end: false })
     }
 

@@ -175,6 +175,8 @@ pub fn why_after(
         assumes.extend(turn);
         assumes.extend(waiting.ends_none().filter(|_| holders.iter().any(|holder| !holder.waits)));
         assumes.extend(waiting.ends_then());
+        let room = "needs room within the guarantee: the tenant's jobs behind it start only if they leave it that";
+        assumes.extend(look.behind.map(|first| format!("job {first} {room}")));
         assumes.extend(waiting.short_of_more(&reason));
     }
     assumes.extend(out_of_service((state, unheard), job, &reason, &changes));

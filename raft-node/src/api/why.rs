@@ -174,7 +174,7 @@ fn told(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1:
     // Why the job was sent back to wait.
     let sent_back = last.filter(|last| last.verdict == VerdictKind::Preempted || last.verdict.is_of_machine());
     let sent_back = sent_back.map(|last| {
-        let chosen = last.preemptor.map_or("", |_| "; of the jobs that may be ended, those that lose the least are");
+        let chosen = last.preemptor.map_or("", |_| "; Ares ends the jobs that lose the least work");
         format!("attempt {} was ended: {}{chosen}", last.attempt, last.text)
     });
     let (reason, advice) = match launch {

@@ -13,7 +13,7 @@ use statemachine::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, TaskKey, Token};
 
-use crate::site::{Site, cpu_only, gpus, hgx, on_nodes};
+use crate::site::{MachineModel, Site, cpu_only, gpus, hgx, mock_v100, on_nodes};
 
 const MINUTE: u64 = 60_000;
 const GROUPS: [&str; 3] = ["vision", "speech", "nlp"];
@@ -155,6 +155,54 @@ fn a_planned_start_counts_on_the_jobs_that_will_make_room() {
     groups.site.finish(groups.lease(short).unwrap());
     groups.settle();
     assert!(groups.runs(gang) && !groups.runs(borrower));
+}
+
+#[test]
+fn a_later_job_does_not_take_the_room_within_the_guarantee_that_such_a_start_needs() {
+    let (mut groups, short, _) = with_a_borrower();
+    let gang = groups.submit("speech", whole(2), 60);
+    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
+    groups.settle();
+    assert!(!groups.runs(notebook));
+    groups.tells(notebook, &format!("job {gang} needs room within the guarantee"));
+    groups.site.finish(groups.lease(short).unwrap());
+    groups.settle();
+    assert!(groups.runs(gang) && groups.runs(notebook));
+}
+
+/// A gang of nlp has lost a machine, which is still away; the others have what is guaranteed to them. A notebook of nlp follows.
+fn with_a_machine_away() -> (Groups, JobId, JobId) {
+    let mut groups = Groups::equal();
+    let [gang, ..] = ["nlp", "vision", "speech"].map(|tenant| groups.submit(tenant, whole(2), 480));
+    let token = groups.lease(gang).unwrap();
+    groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+    groups.site.lose(token);
+    groups.site.drain(token);
+    let notebook = groups.submit("nlp", gpus(1), 0);
+    assert!(!groups.runs(notebook));
+    (groups, gang, notebook)
+}
+
+#[test]
+fn a_gang_stays_within_the_guarantee_while_its_machine_reboots() {
+    let (mut groups, gang, _) = with_a_machine_away();
+    groups.site.wait_ms(10 * MINUTE);
+    groups.site.unheard.clear();
+    groups.settle();
+    assert!(groups.runs(gang));
+}
+
+#[test]
+fn if_that_takes_too_long_it_is_told_of_the_job_that_took_its_room() {
+    let (mut groups, gang, notebook) = with_a_machine_away();
+    groups.site.wait_ms(31 * MINUTE);
+    groups.settle();
+    assert!(groups.runs(notebook));
+    groups.tells(
+        gang,
+        &format!("17 of 16 guaranteed h100; it would be within that without job {notebook}, submitted later"),
+    );
 }
 
 #[test]

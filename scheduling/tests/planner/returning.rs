@@ -1,9 +1,10 @@
 //! A job whose machine failed keeps its place while it is on its way back to the queue.
 
 use scheduling::reason::Reason;
+use scheduling::{Cache, Start, why};
 use statemachine::command::SetPolicy;
 use statemachine::settings::OrderBy;
-use statemachine::{JobId, Token};
+use statemachine::{JobId, TaskKey, Token};
 
 use crate::site::{Site, gpus, hgx, on_nodes};
 
@@ -56,8 +57,10 @@ fn draining_gang() -> (Site, (JobId, Token), JobId) {
 
 #[test]
 fn a_gang_has_its_machines_back_once_its_last_rank_has_gone() {
-    let (mut site, (gang, token), _) = draining_gang();
+    let (mut site, (gang, token), notebook) = draining_gang();
     assert_eq!(starting(&site), []);
+    let told = why(&site.state, &mut Cache::default(), TaskKey::only(notebook), &site.unheard).expect("it waits");
+    assert!(told.latest > Start::At(site.state.meta.clock_ms + HOUR), "{told:#?}");
     site.drain(token);
     assert_eq!(starting(&site), []);
     site.wait_ms(1);

@@ -181,7 +181,7 @@ fn a_short_job_that_moved_a_start_is_named_once_it_runs() {
     assert!(site.placed(&plan, quick).is_some());
     site.grant(&plan);
     let answer = told(&site, whole, &plan.memory(&site.state));
-    let why = "it is short enough, by its limit or by its user's last jobs";
+    let why = "it asks for less, and found room that was not kept for this job";
     let line = format!("job {quick}, submitted later, went first: {why}");
     assert!(answer.latest > before && answer.latest != Start::Unknown);
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
