@@ -130,7 +130,7 @@ async fn nothing_is_written_through_a_hard_link() {
     group.resume(0).await;
     group.open_session(2).await;
     assert_eq!(sessions(&group, 0), 2);
-    group.stop_all().await;
+    group.stop(0).await;
     assert!(others.len() > 4);
     for (bytes, other, path) in others {
         assert!(std::fs::read(other).expect("read") == bytes, "{} was written in place", path.display());
