@@ -47,7 +47,8 @@ fn parsed(filter: &str, daemon: bool) -> Targets {
         Targets::new().with_default(LevelFilter::INFO)
     });
     // A copy of the audit log outside the cluster is made of these lines.
-    if targets.iter().any(|(target, _)| target == AUDIT) { targets } else { targets.with_target(AUDIT, Level::INFO) }
+    let is_named = targets.iter().any(|(target, _)| target == AUDIT);
+    if daemon && !is_named { targets.with_target(AUDIT, Level::INFO) } else { targets }
 }
 
 /// Starts logging. The result is dropped at the program's end, and then waits for the last lines.
