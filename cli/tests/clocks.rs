@@ -1,6 +1,6 @@
 //! Machines of a secure cluster whose wall clocks are years wrong.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cluster::{Cluster, ares, run, skipped};
@@ -12,15 +12,36 @@ fn faketime() -> Option<PathBuf> {
     std::env::var_os("ARES_TRY_FAKETIME").map(PathBuf::from).into_iter().chain(installed).find(|path| path.is_file())
 }
 
+fn shift(mut command: Command, library: &Path, by: &str) -> Command {
+    command.env("LD_PRELOAD", library).env("FAKETIME", by).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
+    command
+}
+
+#[test]
+fn followers_whose_clocks_are_years_off_restart_and_make_the_majority() {
+    let Some(library) = faketime() else {
+        return skipped("followers_whose_clocks_are_years_off: needs the package libfaketime");
+    };
+    let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
+    cluster.join();
+    cluster.kill_replica(1);
+    for by in ["+10y", "-10y"] {
+        let mut command = ares(&["server", "--dir"]);
+        command.arg(cluster.path("r1"));
+        cluster.machine(by, shift(command, &library, by));
+        cluster.until("two of two replicas decide again", |cluster| {
+            cluster.ares(&["submit", "--hold", "--request-id", &format!("at{by}"), "--", "true"]).code == 0
+        });
+        cluster.kill_agent(by);
+    }
+}
+
 #[test]
 fn machines_and_clients_with_clocks_years_off_join_and_run_jobs() {
     let Some(library) = faketime() else {
         return skipped("machines_and_clients_with_clocks_years_off: needs the package libfaketime");
     };
-    let shifted = |mut command: Command, by: &str| {
-        command.env("LD_PRELOAD", &library).env("FAKETIME", by).env("FAKETIME_DONT_FAKE_MONOTONIC", "1");
-        command
-    };
+    let shifted = |command: Command, by: &str| shift(command, &library, by);
     let mut cluster = Cluster::founded(&["--bootstrap", "--secure"]);
     let machines = [("ahead", "+20y", "days ahead of the cluster's"), ("behind", "-20y", "days behind the cluster's")];
     for (name, by, _) in machines {
