@@ -140,6 +140,17 @@ def test_a_machine_needs_no_package(cluster: Cluster, tmp_path: Path) -> None:
         pool.submit(int)
 
 
+def test_a_machine_may_have_an_old_cloudpickle(cluster: Cluster, tmp_path: Path) -> None:
+    (tmp_path / "cloudpickle").mkdir()
+    for name in ("__init__.py", "cloudpickle.py"):
+        (tmp_path / "cloudpickle" / name).touch()
+    old = tmp_path / "old python"
+    old.write_text(f'#!/bin/sh\nPYTHONPATH="{tmp_path}" exec "{sys.executable}" -S "$@"\n')
+    old.chmod(0o755)
+    with Executor(cluster, python=str(old)) as pool:
+        assert pool.submit(lambda: lambda: 7).result(SOON)() == 7
+
+
 def test_futures_and_their_jobs_are_cancelled_together(cluster: Cluster) -> None:
     with Executor(cluster, array_limit=1, kill_grace_ms=100) as pool:
         running, waiting, *others = pool.submit_each(time.sleep, [3600] * 4)

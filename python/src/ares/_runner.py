@@ -52,14 +52,17 @@ def main(version: str, packed: str) -> None:
 
 
 def _pickler(source: str) -> Any:
-    """The machine's cloudpickle, or else the caller's."""
+    """The machine's cloudpickle, or else the caller's. Before version 3 that module had only a part of the work."""
     try:
-        return importlib.import_module("cloudpickle.cloudpickle")
+        module = importlib.import_module("cloudpickle.cloudpickle")
+        if hasattr(module, "dump"):
+            return module
     except ImportError:
-        module = types.ModuleType("cloudpickle.cloudpickle")
-        sys.modules["cloudpickle"] = sys.modules["cloudpickle.cloudpickle"] = module
-        exec(compile(source, "cloudpickle.py", "exec"), vars(module))
-        return module
+        pass
+    module = sys.modules["cloudpickle.cloudpickle"] = types.ModuleType("cloudpickle.cloudpickle")
+    sys.modules.setdefault("cloudpickle", module)
+    exec(compile(source, "cloudpickle.py", "exec"), vars(module))
+    return module
 
 
 def _leave(path: str, pickler: Any, raised: str | None, value: object) -> None:
