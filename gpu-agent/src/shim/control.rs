@@ -33,7 +33,7 @@ struct Page {
     limit: AtomicU64,
 }
 
-const HELD_BYTES: usize = BYTES - 8 * size_of::<u64>();
+const HELD_BYTES: usize = BYTES - size_of::<[u64; 8]>();
 const _: () = assert!(size_of::<Page>() == BYTES);
 
 const UNIQUE: usize = 16;
