@@ -84,6 +84,7 @@ pub struct Caught {
 fn shown_by(bug: Bug) -> &'static [&'static str] {
     match bug {
         Bug::DeadlineFromAck => &["slow_words"],
+        Bug::MonotonicClock => &["suspend"],
         _ => &[],
     }
 }
