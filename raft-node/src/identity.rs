@@ -141,9 +141,16 @@ pub enum IdentityError {
 #[derive(Debug)]
 pub struct Home {
     dir: PathBuf,
-    _lock: File,
+    lock: File,
     /// The directory with a shared lock: systemd-tmpfiles removes no old files from it.
     _directory: Option<File>,
+}
+
+impl Drop for Home {
+    /// Closing alone would not do: a child that another thread has just forked holds the lock, too, until its exec.
+    fn drop(&mut self) {
+        let _ = flock(&self.lock, FlockOperation::Unlock);
+    }
 }
 
 impl Home {
@@ -165,7 +172,7 @@ impl Home {
                 if let Some(directory) = &directory {
                     let _ = flock(directory, FlockOperation::NonBlockingLockShared);
                 }
-                Ok(Self { dir: dir.to_owned(), _lock: lock, _directory: directory })
+                Ok(Self { dir: dir.to_owned(), lock, _directory: directory })
             }
             Err(Errno::WOULDBLOCK) => Err(IdentityError::InUse(dir.to_owned())),
             Err(err) => Err(io_error("lock", &path)(err.into())),

@@ -10,6 +10,7 @@ use proto::{Members, hex};
 use rustix::fs::{FlockOperation, flock};
 
 use super::copied::{self, Note};
+use crate::lock::Lock;
 use crate::shim::record::{PROC, replace};
 
 const LOCK: &str = "lock";
@@ -65,7 +66,7 @@ pub struct Identity {
     /// Random id of this process.
     pub instance: [u8; 16],
     /// Held for as long as the agent lives.
-    _lock: File,
+    _lock: Lock,
     /// The directory with a shared lock: systemd-tmpfiles removes no old files from it.
     _directory: Option<File>,
 }
@@ -104,11 +105,13 @@ impl Identity {
         let lock = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path);
         let lock = lock.map_err(at(&path))?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::InUse(dir.clone()))?;
+        let held = Lock(lock);
+        let lock = &held.0;
         let boot = boot_id(Path::new(PROC))?;
         let place = copied::place(&dir, &boot).map_err(at(&dir))?;
         let mut left = None;
-        let mut note = Note::read(&lock).map_err(at(&path))?;
-        let is_copy = note.is_of_a_copy(&lock, &dir).map_err(at(&path))?;
+        let mut note = Note::read(lock).map_err(at(&path))?;
+        let is_copy = note.is_of_a_copy(lock, &dir).map_err(at(&path))?;
         let is_put_back = is_copy && note.place == Some(place);
         if is_put_back {
             tracing::warn!(
@@ -128,7 +131,7 @@ impl Identity {
         }
 
         let (machine, fresh) = machine_of(&dir.join(MACHINE), note.machine)?;
-        copied::mark(&lock, &dir, &machine, place).map_err(at(&dir))?;
+        copied::mark(lock, &dir, &machine, place).map_err(at(&dir))?;
         for name in [LOCK, MACHINE, CLUSTER, NAME, REPLICAS] {
             // Another agent could take this machine's place with its id, so only the owner may read these files. Agents
             // of older releases left them readable.
@@ -147,7 +150,7 @@ impl Identity {
         }
         let instance = random().map_err(at(&dir))?;
         let membership = Membership { dir: dir.clone() };
-        Ok(Self { membership, boot, instance, dir, machine, fresh, is_put_back, _lock: lock, _directory: directory })
+        Ok(Self { membership, boot, instance, dir, machine, fresh, is_put_back, _lock: held, _directory: directory })
     }
 }
 

@@ -1,13 +1,15 @@
 //! GPUs that a step has for itself among the steps of its attempt. Each one is a locked file in the attempt's directory:
 //! the kernel gives it back when the step's keeper ends, in whatever way.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
+
+use crate::lock::Lock;
 
 /// Held while a step chooses, so that two steps never take a part each of what both need.
 const CHOICE: &str = "gpus";
@@ -16,7 +18,7 @@ const CHOICE: &str = "gpus";
 pub struct Claim {
     /// As the rank's own list has them.
     pub gpus: Vec<String>,
-    _locks: Vec<File>,
+    _locks: Vec<Lock>,
 }
 
 /// `None` = too few are free now. `gpus`: those of the rank.
@@ -41,10 +43,10 @@ pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<C
 }
 
 /// `None` = another process has it.
-fn lock(attempt: &Path, name: &str, how: FlockOperation) -> io::Result<Option<File>> {
+fn lock(attempt: &Path, name: &str, how: FlockOperation) -> io::Result<Option<Lock>> {
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(attempt.join(name))?;
     match flock(&file, how) {
-        Ok(()) => Ok(Some(file)),
+        Ok(()) => Ok(Some(Lock(file))),
         Err(Errno::AGAIN) => Ok(None),
         Err(error) => Err(error.into()),
     }
