@@ -27,7 +27,8 @@ const SHIM_APPEARS: Duration = Duration::from_secs(5);
 /// A process that survives SIGKILL for longer than this hangs in the kernel.
 const SWEEP_LIMIT: Duration = Duration::from_secs(10);
 
-/// First wait before an unclear attempt is looked at again; doubles up to the maximum.
+/// First wait before an unclear attempt is looked at again. It doubles up to the maximum, unless records can't be read:
+/// that attempt's lease runs out meanwhile.
 const AGAIN_FIRST: Duration = Duration::from_secs(1);
 const AGAIN_MAX: Duration = Duration::from_secs(60);
 
@@ -108,10 +109,14 @@ pub fn attach_all(site: &Site, fence: &mut Fence, cpus: &mut Cpus, core: &mut Co
             sum.settled.push(token);
             continue;
         }
-        let Some(kept) = kept(site, live.as_ref(), token) else {
-            core.leave_alone(token);
-            sum.left_alone.push((token, live));
-            continue;
+        let kept = match kept(site, live.as_ref(), token) {
+            Ok(kept) => kept,
+            Err(error) => {
+                say_unread(token, &error);
+                core.leave_alone(token, live.clone());
+                sum.left_alone.push((token, live));
+                continue;
+            }
         };
         let mut settled = site.found == Found::Intact && live.is_none();
         if !settled {
@@ -121,10 +126,8 @@ pub fn attach_all(site: &Site, fence: &mut Fence, cpus: &mut Cpus, core: &mut Co
         let part = match part(site, token, &kept) {
             Ok(Some(part)) => part,
             unknown => {
-                if let Err(error) = unknown {
-                    tracing::warn!(token, %error, "an attempt can't be looked at");
-                }
-                core.leave_alone(token);
+                let unread = unknown.inspect_err(|error| say_unread(token, error)).is_err();
+                core.leave_alone(token, live.filter(|_| unread));
                 sum.left_alone.push((token, Some(kept.live.clone())));
                 continue;
             }
@@ -160,9 +163,10 @@ pub fn look_again(site: Site, token: u64, live: Option<Live>, events: UnboundedS
         while !events.is_closed() {
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(AGAIN_MAX);
+            let has_lease = live.is_some();
             let (site, live) = (site.clone(), live.clone());
             let look = move || {
-                let Some(kept) = kept(&site, live.as_ref(), token) else { return Ok(None) };
+                let kept = kept(&site, live.as_ref(), token)?;
                 let part = part(&site, token, &kept)?;
                 Ok(part.map(|part| (part, site.shims.deadline(token).unwrap_or(0))))
             };
@@ -180,6 +184,7 @@ pub fn look_again(site: Site, token: u64, live: Option<Live>, events: UnboundedS
                     return;
                 }
                 Ok(Ok(None)) => {}
+                Ok(Err(_)) if has_lease => wait = AGAIN_FIRST,
                 Ok(Err(error)) => tracing::debug!(token, %error, "looking at an attempt again"),
                 Err(error) => tracing::warn!(token, %error, "looking at an attempt again"),
             }
@@ -189,9 +194,8 @@ pub fn look_again(site: Site, token: u64, live: Option<Live>, events: UnboundedS
 
 /// What is known of an attempt. If its record is gone or damaged, the fence file's entry is enough to ask each rank's
 /// lock, and the leader's set of leases supplies the rest. A token without a directory never had a shim.
-fn kept(site: &Site, live: Option<&Live>, token: u64) -> Option<Kept> {
+fn kept(site: &Site, live: Option<&Live>, token: u64) -> io::Result<Kept> {
     match (site.attempts.kept(token), live) {
-        (Ok(kept), _) => Some(kept),
         (Err(error), Some(live)) if is_gone(&error) || is_damaged(&error) => {
             let lease = DesiredLease {
                 job_id: live.job_id,
@@ -201,23 +205,20 @@ fn kept(site: &Site, live: Option<&Live>, token: u64) -> Option<Kept> {
                 devices: live.devices.clone().into_iter().collect(),
                 ..Default::default()
             };
-            Some(Kept::of(&lease, 0, false, &site.boot, Containment::Weak))
+            Ok(Kept::of(&lease, 0, false, &site.boot, Containment::Weak))
         }
-        (Err(error), Some(_)) => {
-            tracing::warn!(token, %error, "an attempt's record can't be read now");
-            None
-        }
-        (Err(error), None) if is_gone(&error) => {
-            tracing::warn!(
-                token,
-                "the records of an attempt were deleted: does a program that removes old files clean this agent's directory?"
-            );
-            None
-        }
-        (Err(error), None) => {
-            tracing::warn!(token, %error, "an attempt's directory can't be read");
-            None
-        }
+        (read, _) => read,
+    }
+}
+
+fn say_unread(token: u64, error: &io::Error) {
+    if is_gone(error) {
+        tracing::warn!(
+            token,
+            "the records of an attempt were deleted: does a program that removes old files clean this agent's directory?"
+        );
+    } else {
+        tracing::warn!(token, %error, "an attempt's records can't be read: unless they can within its lease, it is lost");
     }
 }
 

@@ -1,12 +1,14 @@
 //! The agent's whole behaviour as one pure step: `step(event, now) -> actions`. It uses no socket, file, process or
 //! clock; `now` is ms of CLOCK_BOOTTIME. The shell (`run`) turns actions into I/O, and I/O into events.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use proto::{reason, v1};
 
 pub use super::events::{Action, Event, Launch, Listing};
+use super::fence::Live;
 use super::lease::Keeper;
+use super::left_alone::LeftAlone;
 use super::part::{Part, Rank, Say};
 use super::reconcile::{Step, reconcile};
 use crate::discovery::vitals::Load;
@@ -93,9 +95,8 @@ pub struct Core {
     desired: Option<Vec<v1::DesiredLease>>,
     parts: BTreeMap<u64, Part>,
     finished: BTreeMap<u64, Finished>,
-    /// Attempts that may have a live process that can't be killed, or whose records can't be read. They are neither
-    /// started nor reported as gone until they are [`Event::Found`].
-    left_alone: BTreeSet<u64>,
+    /// Until they are [`Event::Found`].
+    left_alone: LeftAlone,
     bodies: BTreeMap<u64, v1::JobBody>,
     fetching: Vec<u64>,
     fetch_retry: Retry,
@@ -130,7 +131,7 @@ impl Core {
             desired: None,
             parts: BTreeMap::new(),
             finished: BTreeMap::new(),
-            left_alone: BTreeSet::new(),
+            left_alone: LeftAlone::default(),
             bodies: BTreeMap::new(),
             fetching: Vec::new(),
             fetch_retry: Retry::NOW,
@@ -153,8 +154,8 @@ impl Core {
     }
 
     /// Marks an attempt found on disk that may have a live process: the leader must not hear that its GPUs are free.
-    pub fn leave_alone(&mut self, token: u64) {
-        self.left_alone.insert(token);
+    pub fn leave_alone(&mut self, token: u64, unread: Option<Live>) {
+        self.left_alone.insert(token, unread);
     }
 
     pub fn node_id(&self) -> u32 {
@@ -357,9 +358,9 @@ impl Core {
                 }
             }
             Event::Found { token, part, deadline } => {
-                if self.left_alone.remove(&token) {
+                if self.left_alone.remove(token) {
                     self.adopt(token, part, deadline, false, now);
-                    // The last registration did not list this attempt.
+                    // The last registration did not know this attempt's state.
                     self.want_registration();
                 }
             }
@@ -500,7 +501,8 @@ impl Core {
         if !settled.is_empty() {
             actions.push(Action::Forget(settled));
         }
-        if self.registration == Registration::Done && self.parts.values().any(Part::is_dead) {
+        let mut gives_up = || self.desired.as_ref().is_some_and(|desired| self.left_alone.give_up(desired, now));
+        if self.registration == Registration::Done && (gives_up() || self.parts.values().any(Part::is_dead)) {
             self.want_registration();
         }
     }
@@ -514,7 +516,7 @@ impl Core {
 
     /// Whether the attempt must never be started or declined again.
     fn is_closed(&self, token: u64) -> bool {
-        self.finished.contains_key(&token) || self.left_alone.contains(&token)
+        self.finished.contains_key(&token) || self.left_alone.contains(token)
     }
 
     fn want_registration(&mut self) {
@@ -538,6 +540,7 @@ impl Core {
 
     fn listing(&self, now: u64) -> Listing {
         let mut listing = Listing { after_epoch: self.newest_epoch, ..Listing::default() };
+        listing.running.extend(self.left_alone.running());
         for (token, part) in &self.parts {
             let never = part.ranks.iter().all(|rank| matches!(rank, Rank::Ended(Outcome::NeverStarted)));
             // A failed launch is listed as running, so that the leader keeps the attempt until the report with the

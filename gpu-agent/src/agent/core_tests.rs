@@ -7,6 +7,7 @@ use proto::v1::{self, report_item};
 
 use super::core::{Action, Core, Event, Launch};
 use super::events::{Container, Root};
+use super::fence::Live;
 use super::part::{Part, Rank};
 use crate::shim::rank::Failure;
 use crate::shim::record::{Cause, Exit, Outcome, Pid, Used};
@@ -469,7 +470,7 @@ fn an_agent_is_not_superseded_by_its_own_registration() {
 #[test]
 fn an_attempt_that_may_be_alive_is_neither_taken_up_nor_told_as_gone() {
     let mut core = Core::new((1, 0));
-    core.leave_alone(7);
+    core.leave_alone(7, None);
     let listing = registers(&core.step(Event::Tick, 0)).unwrap();
     assert_eq!(listing, super::core::Listing::default());
     core.step(registered(1), 0);
@@ -481,9 +482,28 @@ fn an_attempt_that_may_be_alive_is_neither_taken_up_nor_told_as_gone() {
 }
 
 #[test]
+fn an_attempt_whose_records_can_not_be_read_is_awaited_for_a_lease_while_it_is_wanted() {
+    let to_end = v1::DesiredLease { stop: "CANCELLED".into(), ..lease(7) };
+    for (event, now) in [(desired(6, vec![lease(7)]), 10_010), (desired(6, vec![to_end]), 30), (desired(6, vec![]), 30)]
+    {
+        let mut core = Core::new((1, 0));
+        core.leave_alone(7, Some(Live::of(&lease(7))));
+        let listing = registers(&core.step(Event::Tick, 0)).unwrap();
+        assert_eq!(listing.running.iter().map(|part| (part.token, part.started)).collect::<Vec<_>>(), [(7, false)]);
+        core.step(registered(1), 0);
+        core.step(Event::Connected, 0);
+        core.step(ack(1, 1, &[]), 0);
+        assert_eq!(core.step(desired(5, vec![lease(7)]), 10), vec![]);
+        assert_eq!(registers(&core.step(Event::Tick, now - 1)), None);
+        let listing = registers(&core.step(event, now)).unwrap();
+        assert!(listing.running.is_empty() && listing.dead.is_empty());
+    }
+}
+
+#[test]
 fn an_attempt_left_alone_is_told_as_dead_once_it_is_found_so() {
     let mut core = Core::new((1, 0));
-    core.leave_alone(7);
+    core.leave_alone(7, None);
     core.step(Event::Tick, 0);
     core.step(registered(1), 0);
     let part = Part::new(&lease(7), Rank::Vanished);

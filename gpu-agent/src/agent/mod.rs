@@ -33,6 +33,7 @@ pub mod item;
 pub mod launcher;
 pub mod lease;
 mod left;
+mod left_alone;
 pub mod logs;
 pub(crate) mod look;
 pub mod machine;

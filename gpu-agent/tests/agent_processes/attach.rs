@@ -25,6 +25,7 @@ tests![
     agent_and_shims_killed_under_a_control_group_is_dead_once_seen_so,
     an_attempt_left_alone_is_looked_at_again_without_a_restart,
     an_attempt_whose_records_are_damaged_runs_on_and_keeps_its_lease,
+    records_that_can_not_be_opened_at_a_restart_cost_no_job,
     an_agent_without_descriptors_gives_nothing_up,
     a_damaged_record_of_an_old_attempt_keeps_no_agent_from_starting,
     what_an_agent_sweeps_is_its_own,
@@ -255,6 +256,30 @@ async fn an_attempt_whose_records_are_damaged_runs_on_and_keeps_its_lease() {
     assert!(!with_argument(&word).is_empty(), "its lease is not extended");
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
     assert_eq!(leader.exits(121).await[0].cause, "STOPPED");
+    assert_eq!(lives(&site), 1);
+}
+
+/// A link to itself fails each open, also for root, as a virus scanner's refusal does.
+async fn records_that_can_not_be_opened_at_a_restart_cost_no_job() {
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1");
+    let word = word(124);
+    run(&mut site, &leader, lease(124), &format!("sleep {word}")).await;
+    for (registrations, record) in [(2, "part"), (4, "0/pid")] {
+        site.kill_agent();
+        let (path, aside) = (site.dir.path().join("attempts/124").join(record), site.dir.path().join("aside"));
+        std::fs::rename(&path, &aside).unwrap();
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        site.start(&leader.addr);
+        let listed = |request: proto::v1::RegisterRequest| -> Vec<_> {
+            request.running.iter().map(|part| (part.token, part.started)).collect()
+        };
+        assert_eq!(listed(leader.registered(registrations).await), [(124, false)], "{record}");
+        std::fs::rename(&aside, &path).unwrap();
+        assert_eq!(listed(leader.registered(registrations + 1).await), [(124, true)], "{record}");
+    }
+    leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
+    assert_eq!(leader.exits(124).await[0].cause, "STOPPED");
     assert_eq!(lives(&site), 1);
 }
 
