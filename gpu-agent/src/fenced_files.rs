@@ -6,15 +6,20 @@
 //! Linux 2.6.12 and Lustre with `-o flock` share it among all clients; where locks are local to a machine, it excludes
 //! only attempts on that machine. Tokens are compared as numbers, so a target must belong to jobs of one cluster.
 //!
+//! The parent of a mount point, or of a link into another file system, is each machine's own. The record of such a target
+//! is `.fence` within the mount point, or that of the link's destination.
+//!
 //! The caller supplies the token (`ARES_FENCING_TOKEN`) and runs the command.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{CWD, FlockOperation, RenameFlags, Timespec, Timestamps, UTIME_NOW, flock, futimens, renameat_with};
+use rustix::fs::{AtFlags, CWD, FlockOperation, RenameFlags, StatxAttributes, StatxFlags, Timespec, Timestamps};
+use rustix::fs::{UTIME_NOW, flock, futimens, renameat_with, statx};
 
 /// Bytes of a record's line. It divides every disk's block size, so no line spans two blocks.
 const LINE: usize = 32;
@@ -45,6 +50,8 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> Error {
 pub struct Target {
     parent: PathBuf,
     name: String,
+    /// The record on the target's own file system, if that is not its parent's.
+    across: Option<PathBuf>,
 }
 
 /// The target's lock, held under the newest token. The lock ends when the last copy of its descriptor is closed.
@@ -62,7 +69,8 @@ impl Target {
         let name = name.to_str().ok_or_else(|| bad("its name is not UTF-8"))?.to_owned();
         let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let parent = parent.canonicalize().map_err(at(parent))?;
-        Ok(Self { parent, name })
+        let across = record_across(&parent, &parent.join(&name));
+        Ok(Self { parent, name, across })
     }
 
     pub fn path(&self) -> PathBuf {
@@ -70,6 +78,11 @@ impl Target {
     }
 
     pub fn record_path(&self) -> PathBuf {
+        self.across.clone().unwrap_or_else(|| self.record_beside())
+    }
+
+    /// It counts also where there is one across: release 0.1.0 knows no other, and a link may be replaced.
+    fn record_beside(&self) -> PathBuf {
         self.parent.join(format!(".{}.fence", self.name))
     }
 
@@ -80,12 +93,12 @@ impl Target {
 
     /// The highest token seen; `None` = no token yet.
     pub fn highest(&self) -> Result<Option<u64>, Error> {
-        let path = self.record_path();
-        match File::open(&path) {
-            Ok(mut file) => read(&mut file, &path).map(|(highest, _)| highest),
+        let highest_in = |path: &Path| match File::open(path) {
+            Ok(mut file) => read(&mut file, path).map(|(highest, _)| highest),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(at(&path)(error)),
-        }
+            Err(error) => Err(at(path)(error)),
+        };
+        Ok(highest_in(&self.record_beside())?.max(self.across.as_deref().map(highest_in).transpose()?.flatten()))
     }
 
     /// Refuses a token older than the newest one, and changes nothing. The answer may be outdated at once: only the
@@ -97,7 +110,19 @@ impl Target {
     /// Takes the lock, waiting at most `wait` (`None` = without limit), and records the token on disk as the newest.
     /// Every older token is refused from then on.
     pub fn admit(&self, token: u64, wait: Option<Duration>) -> Result<Held, Error> {
-        let path = self.record_path();
+        if self.across.is_some() {
+            self.check(token)?;
+            match self.admit_in(self.record_beside(), token, wait) {
+                // Few users may write beside a mount point.
+                Ok(_) | Err(Error::Io { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Held { target: self.clone(), token, record: self.admit_in(self.record_path(), token, wait)? })
+    }
+
+    /// Returns the record, locked.
+    fn admit_in(&self, path: PathBuf, token: u64, wait: Option<Duration>) -> Result<File, Error> {
         let existed = path.exists();
         let mut options = OpenOptions::new();
         let mut record = options.read(true).write(true).create(true).truncate(false).open(&path).map_err(at(&path))?;
@@ -112,9 +137,9 @@ impl Target {
             let _ = futimens(&record, &Timestamps { last_access: now, last_modification: now });
         }
         if !existed || good == 0 {
-            sync_dir(&self.parent)?;
+            sync_dir(path.parent().unwrap_or(&self.parent))?;
         }
-        Ok(Held { target: self.clone(), token, record })
+        Ok(record)
     }
 
     fn judge(&self, token: u64, highest: Option<u64>) -> Result<(), Error> {
@@ -122,6 +147,18 @@ impl Target {
             Some(highest) => Err(Error::Stale { target: self.path(), token, highest }),
             None => Ok(()),
         }
+    }
+
+    /// Refuses a target that no rename can replace.
+    pub fn check_replaceable(&self) -> Result<(), Error> {
+        let path = self.path();
+        if is_mount_point(&path) {
+            return Err(Error::BadTarget {
+                path,
+                what: "it is a mount point, and only what lies within one can be replaced",
+            });
+        }
+        Ok(())
     }
 
     /// The token in the name of a staging path of this target.
@@ -175,6 +212,30 @@ impl AsFd for Held {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.record.as_fd()
     }
+}
+
+/// The record of a target that lies on another file system than its parent.
+fn record_across(parent: &Path, path: &Path) -> Option<PathBuf> {
+    let real = path.canonicalize().ok()?;
+    if real.is_dir() && is_mount_point(&real) {
+        return Some(real.join(".fence"));
+    }
+    let (real_parent, name) = (real.parent()?, real.file_name()?.to_str()?);
+    (device(real_parent)? != device(parent)?).then(|| real_parent.join(format!(".{name}.fence")))
+}
+
+/// Before Linux 5.8 only another device tells it, which a bind mount may lack.
+fn is_mount_point(path: &Path) -> bool {
+    match statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty()) {
+        Ok(stat) if stat.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) => {
+            stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT)
+        }
+        _ => device(path).zip(path.parent().and_then(device)).is_some_and(|(own, parents)| own != parents),
+    }
+}
+
+fn device(path: &Path) -> Option<u64> {
+    path.symlink_metadata().ok().map(|meta| meta.dev())
 }
 
 /// Removes a file or a whole directory; a missing path is no error.
@@ -255,7 +316,8 @@ fn sync_tree(path: &Path) -> Result<(), Error> {
 mod tests {
     use super::*;
 
-    const NOW: Option<Duration> = Some(Duration::ZERO);
+    /// A child that another test has just forked holds each lock until its exec.
+    const SOON: Option<Duration> = Some(Duration::from_secs(30));
 
     fn target() -> (tempfile::TempDir, Target) {
         let dir = tempfile::tempdir().unwrap();
@@ -267,10 +329,10 @@ mod tests {
     fn an_older_token_is_refused_for_good() {
         let (_dir, target) = target();
         target.check(5).unwrap();
-        drop(target.admit(5, NOW).unwrap());
-        drop(target.admit(5, NOW).unwrap());
-        drop(target.admit(9, NOW).unwrap());
-        assert!(matches!(target.admit(5, NOW), Err(Error::Stale { token: 5, highest: 9, .. })));
+        drop(target.admit(5, SOON).unwrap());
+        drop(target.admit(5, SOON).unwrap());
+        drop(target.admit(9, SOON).unwrap());
+        assert!(matches!(target.admit(5, SOON), Err(Error::Stale { token: 5, highest: 9, .. })));
         assert!(matches!(target.check(8), Err(Error::Stale { .. })));
         assert_eq!(target.highest().unwrap(), Some(9));
     }
@@ -278,12 +340,12 @@ mod tests {
     #[test]
     fn a_lock_is_held_as_long_as_one_copy_of_it() {
         let (_dir, target) = target();
-        let held = target.admit(5, NOW).unwrap();
+        let held = target.admit(5, SOON).unwrap();
         let copy = held.as_fd().try_clone_to_owned().unwrap();
         drop(held);
-        assert!(matches!(target.admit(9, NOW), Err(Error::Locked { .. })));
+        assert!(matches!(target.admit(9, Some(Duration::ZERO)), Err(Error::Locked { .. })));
         drop(copy);
-        target.admit(9, NOW).unwrap();
+        target.admit(9, SOON).unwrap();
     }
 
     #[test]
@@ -296,33 +358,33 @@ mod tests {
             new
         };
         let (old, new) = (stage(5, "old"), stage(9, "new"));
-        target.admit(9, NOW).unwrap().publish(&new).unwrap();
+        target.admit(9, SOON).unwrap().publish(&new).unwrap();
         assert!(!old.exists() && !new.exists());
         let newer = stage(9, "newer");
-        target.admit(9, NOW).unwrap().publish(&newer).unwrap();
+        target.admit(9, SOON).unwrap().publish(&newer).unwrap();
         assert_eq!(fs::read_to_string(target.path().join("weights")).unwrap(), "newer");
         let names: Vec<_> = fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(names.len(), 2, "{names:?}");
         fs::write(target.staging(9), "a file").unwrap();
-        target.admit(9, NOW).unwrap().publish(&target.staging(9)).unwrap();
+        target.admit(9, SOON).unwrap().publish(&target.staging(9)).unwrap();
         assert_eq!(fs::read_to_string(target.path()).unwrap(), "a file");
     }
 
     #[test]
     fn a_torn_line_never_counted_and_a_damaged_one_stops() {
         let (_dir, target) = target();
-        drop(target.admit(5, NOW).unwrap());
+        drop(target.admit(5, SOON).unwrap());
         let path = target.record_path();
         let mut bytes = fs::read(&path).unwrap();
         assert_eq!(bytes.len(), LINE);
         bytes.extend(&line(7).as_bytes()[..31]);
         fs::write(&path, &bytes).unwrap();
         assert_eq!(target.highest().unwrap(), Some(5));
-        drop(target.admit(6, NOW).unwrap());
+        drop(target.admit(6, SOON).unwrap());
         assert_eq!(fs::read(&path).unwrap().len(), 2 * LINE);
         bytes[3] ^= 1;
         fs::write(&path, &bytes[..LINE]).unwrap();
-        assert!(matches!(target.admit(9, NOW), Err(Error::Damaged { offset: 0, .. })));
+        assert!(matches!(target.admit(9, SOON), Err(Error::Damaged { offset: 0, .. })));
     }
 
     #[test]
@@ -332,6 +394,38 @@ mod tests {
         fs::create_dir(dir.path().join("sub")).unwrap();
         let other = Target::at(&dir.path().join("sub/../model/")).unwrap();
         assert_eq!(other.record_path(), target.record_path());
+    }
+
+    #[test]
+    fn the_record_of_a_mount_point_is_within_it() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/proc", dir.path().join("link")).unwrap();
+        for path in [Path::new("/proc"), &dir.path().join("link")] {
+            let target = Target::at(path).unwrap();
+            assert_eq!(target.record_path(), Path::new("/proc/.fence"));
+            assert_eq!(target.check_replaceable().is_ok(), path.is_symlink());
+        }
+    }
+
+    #[test]
+    fn links_of_two_machines_into_a_shared_file_system_have_one_record() {
+        let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let shared = tempfile::tempdir_in("/dev/shm").ok();
+        let Some(shared) = shared.filter(|shared| device(shared.path()) != device(first.path())) else {
+            return eprintln!("SKIPPED: /dev/shm is no file system of its own");
+        };
+        fs::create_dir(shared.path().join("results")).unwrap();
+        let link = |dir: &Path| {
+            std::os::unix::fs::symlink(shared.path().join("results"), dir.join("model")).unwrap();
+            Target::at(&dir.join("model")).unwrap()
+        };
+        drop(Target::at(&first.path().join("model")).unwrap().admit(5, SOON).unwrap());
+        let (first, second) = (link(first.path()), link(second.path()));
+        assert!(matches!(first.admit(4, SOON), Err(Error::Stale { highest: 5, .. })), "the record beside it counts");
+        drop(second.admit(9, SOON).unwrap());
+        assert!(matches!(first.admit(5, SOON), Err(Error::Stale { highest: 9, .. })));
+        fs::remove_file(second.path()).unwrap();
+        assert_eq!(Target::at(&second.path()).unwrap().highest().unwrap(), Some(9), "also once the link is replaced");
     }
 
     #[test]

@@ -22,7 +22,7 @@ const NEW: &str = "ARES_PUBLISH_PATH";
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 The token is ARES_FENCING_TOKEN, which every attempt of a job has; a later attempt's is higher. The highest one that a \
-PATH has seen stands in .NAME.fence beside it, synced to disk. An older token is refused with exit code 5, and nothing \
+PATH has seen stands in .NAME.fence beside it (of a mount point: in .fence within it), synced to disk. An older token is refused with exit code 5, and nothing \
 is changed. All attempts must see the same PATH, on a file system that shares flock(2) between its machines (local \
 disks, NFS, Lustre with -o flock); where it does not, only attempts on one machine exclude each other. One PATH belongs \
 to one job, or to jobs of one cluster that take turns.")]
@@ -113,6 +113,7 @@ fn publish(fence: &Fence, new: &Path) -> Outcome {
     if new.symlink_metadata().is_err() {
         return Err(Failure::new(NOT_FOUND, format!("{} is not there to publish", new.display())));
     }
+    fence.target()?.check_replaceable()?;
     fence.admit()?.publish(new)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -120,6 +121,7 @@ fn publish(fence: &Fence, new: &Path) -> Outcome {
 /// The lock is not held while the command runs, so a later attempt need not wait; this attempt is then refused at the
 /// end.
 fn make_and_publish(fence: &Fence, command: &[String]) -> Outcome {
+    fence.target()?.check_replaceable()?;
     drop(fence.admit()?);
     let new = fence.target()?.staging(fence.token);
     remove(&new)?;
@@ -171,7 +173,7 @@ fn show(path: &Path, format: Format) -> Outcome {
 fn of_another_user(error: &Error, own: u32) -> Option<String> {
     let Error::Io { path, source } = error else { return None };
     let meta = path.symlink_metadata().ok().filter(|_| source.kind() == std::io::ErrorKind::PermissionDenied)?;
-    let is_record = meta.is_file() && path.extension().is_some_and(|extension| extension == "fence");
+    let is_record = meta.is_file() && path.to_string_lossy().ends_with(".fence");
     let of_record = match is_record {
         true => {
             ", or have the owner let both write to this file (chmod). Don't delete it: older attempts could then write again"
