@@ -19,7 +19,9 @@ pub fn link(dir: &Path) -> io::Result<()> {
     let program = std::env::current_exe()?;
     // After an upgrade the new program is there, and Linux marks the old one's path.
     let upgraded = program.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map(PathBuf::from);
-    let (program, link, new) = (upgraded.unwrap_or(program), dir.join(NAME), dir.join(".new"));
+    let program = upgraded.unwrap_or(program);
+    let called = std::env::args_os().next().and_then(|word| as_called(word.as_ref(), &program));
+    let (program, link, new) = (called.unwrap_or(program), dir.join(NAME), dir.join(".new"));
     if fs::read_link(&link).is_ok_and(|target| target == program) {
         return Ok(());
     }
@@ -28,6 +30,21 @@ pub fn link(dir: &Path) -> io::Result<()> {
     let _ = fs::remove_file(&new);
     symlink(program, &new)?;
     fs::rename(new, link)
+}
+
+/// The path by which the program was called, if all users can go it. An upgrade may point a link on it to the new version, and
+/// delete this one.
+fn as_called(word: &Path, program: &Path) -> Option<PathBuf> {
+    let leads_here = |path: &PathBuf| path.canonicalize().is_ok_and(|real| real == program);
+    let is_open = |dir: &Path| fs::metadata(dir).is_ok_and(|meta| meta.permissions().mode() & 0o001 != 0);
+    let called = match word.components().count() {
+        1 => std::env::split_paths(&std::env::var_os("PATH")?).map(|dir| dir.join(word)).find(leads_here)?,
+        _ => word.to_owned(),
+    };
+    let lasts = |path: &PathBuf| !path.starts_with("/proc") && !path.starts_with("/dev");
+    std::path::absolute(called)
+        .ok()
+        .filter(|path| leads_here(path) && lasts(path) && path.ancestors().skip(1).all(is_open))
 }
 
 /// Puts the directory at the end of a value of PATH, if it can stand there.
@@ -63,6 +80,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         symlink("/gone/ares", dir.path().join(NAME)).unwrap();
         link(dir.path()).unwrap();
-        assert_eq!(fs::read_link(dir.path().join(NAME)).unwrap(), std::env::current_exe().unwrap());
+        assert_eq!(dir.path().join(NAME).canonicalize().unwrap(), std::env::current_exe().unwrap());
+    }
+
+    #[test]
+    fn a_link_to_the_present_version_is_not_resolved() {
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
+        let program = std::env::current_exe().unwrap();
+        symlink(program.parent().unwrap(), dir.path().join("current")).unwrap();
+        let called = dir.path().join("current").join(program.file_name().unwrap());
+        for (mode, wanted) in [(0o711, Some(called.clone())), (0o700, None)] {
+            fs::set_permissions(dir.path(), Permissions::from_mode(mode)).unwrap();
+            assert_eq!(as_called(&called, &program), wanted);
+        }
+        for other in ["/proc/self/exe", "/bin/sh", "sh"] {
+            assert_eq!(as_called(Path::new(other), &program), None, "{other}");
+        }
     }
 }

@@ -160,7 +160,7 @@ impl Agent {
             return Some((health::DISK_FULL, format!("{disk} {}, and jobs start once {then}", lack.told())));
         }
         if let Some(why) = self.namespaces.refused() {
-            return Some(("NO_NAMESPACES", format!("{why}; it comes back by itself once it does")));
+            return Some(("NO_NAMESPACES", format!("{why}; the machine comes back by itself once that is mended")));
         }
         if let Some(why) = self.turnover.refusal() {
             return Some((health::CHECK_FAILED, why));
