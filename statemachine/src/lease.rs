@@ -149,7 +149,12 @@ impl State {
     /// Frees the part's GPUs, cores and memory. The last part closes the lease. If a part is released before all its
     /// ranks have exited, the whole lease is LOST.
     pub(crate) fn release_part(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId) {
-        self.release_since(ctx, token, node, "released its part before its ranks had exited");
+        self.release_since(
+            ctx,
+            token,
+            node,
+            "has no process of the attempt left, and does not know how its ranks ended",
+        );
     }
 
     /// `what` tells the cause, if the ranks had not exited.
@@ -313,7 +318,7 @@ impl State {
             // Other ranks often fail first, since they miss this one.
             row.text = self.starved(lease, rank);
         }
-        let (run_ms, gpus) = (self.clocked_run_ms(lease), gpus_of(lease));
+        let (run_ms, gpus) = (self.booked_run_ms(lease), gpus_of(lease));
         let turn_gpu_ms = self.meta.settings.planning.turn_gpu_ms;
         let most = if self.meta.level < 2 { FIRST_ATTEMPT_ROWS } else { ATTEMPT_ROWS };
         self.tasks.update(&lease.task, |task| {

@@ -96,6 +96,19 @@ fn who_has_had_a_turn_gives_its_place_to_who_has_not_and_each_time_later() {
 }
 
 #[test]
+fn a_job_that_gave_its_place_has_had_its_turn_whatever_end_its_machine_tells() {
+    let (mut world, node) = site();
+    let (old, token) = start(&mut world, node, unlimited());
+    let young = world.submit(unlimited());
+    world.wait(25 * SECOND);
+    assert!(takes(&mut world, node, young, token));
+    let exits = exits(0, 1, 0, ExitCause::Stopped).into_iter().map(|exit| RankExit { ended_ms: 1, ..exit }).collect();
+    world.report(node, token, PartReport::Exited { exits, released: true }).expect("a live part");
+    let had = world.task(old).had;
+    assert_eq!((had.given, had.gpu_ms, had.turn), (1, 100 * SECOND, true));
+}
+
+#[test]
 fn a_limit_another_priority_and_one_that_makes_no_room_take_no_turns() {
     let cases = [
         (unlimited(), unlimited(), true),
