@@ -39,6 +39,7 @@ mod retry;
 pub mod runs;
 pub mod selector;
 pub mod settings;
+mod sharing;
 pub mod sight;
 mod spans;
 pub mod state;
