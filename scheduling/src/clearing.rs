@@ -12,6 +12,7 @@ use statemachine::{GpuTypeId, State, TaskKey, Token};
 use crate::cycle::Cycle;
 use crate::earliest::Start;
 use crate::holding::{ENDLESS_MS, lease_end_ms};
+use crate::precedence::without_fillers;
 use crate::preempt::{asks, types_of};
 
 impl<'a> Cycle<'a> {
@@ -43,7 +44,9 @@ impl<'a> Cycle<'a> {
         gpu_type: GpuTypeId,
     ) -> Option<(Start, Vec<Token>)> {
         let state = self.machines.state;
-        let mut rights = Rights::new(state, task, &asks(shape, Some(gpu_type)), self.coming.by_tenant())?;
+        let filled = without_fillers(state, (job, shape), gpu_type);
+        let (from_ms, then) = filled.as_ref().map_or((0, state), |(within_ms, then)| (*within_ms, then));
+        let mut rights = Rights::new(then, task, &asks(shape, Some(gpu_type)), self.coming.by_tenant())?;
         rights.set_reach(Reach::Borrowed);
         self.victims.iter().for_each(|token| rights.count(*token));
         let open = self.open.as_ref()?.leases();
@@ -60,17 +63,23 @@ impl<'a> Cycle<'a> {
 
         self.machines.cleared = cleared;
         let prospects = std::mem::take(&mut self.prospects);
-        let start = self.find_start((task.job, job), shape, true);
+        let start = self.find_start((task.job, job), (shape, from_ms), true);
         self.prospects = prospects;
         let cleared = std::mem::take(&mut self.machines.cleared);
-        // If their end alone were enough, they would have been ended.
-        let start = start.filter(|start| start.at_ms > state.meta.clock_ms.saturating_add(1))?;
+        let start = start?;
 
         let has_ended = |lease: &Lease| lease_end_ms(state, lease).is_some_and(|end_ms| end_ms <= start.at_ms);
-        let is_in_way = |lease: &Lease| {
+        let has_its_gpus = |lease: &Lease| {
             let mut pairs = lease.parts.iter().flat_map(|held| start.parts.iter().map(move |part| (held, part)));
-            !has_ended(lease) && pairs.any(|(held, part)| held.node == part.node && held.gpus & mask_of(part) != 0)
+            pairs.any(|(held, part)| held.node == part.node && held.gpus & mask_of(part) != 0)
         };
+        let is_overdue = |lease: &Lease| lease.verdict.is_none() && has_ended(lease) && has_its_gpus(lease);
+        let is_now = start.at_ms <= state.meta.clock_ms.saturating_add(1);
+        if is_now && filled.is_none() && !state.leases.iter().any(|(_, lease)| is_overdue(&lease.value)) {
+            // If their end alone were enough, they would have been ended.
+            return None;
+        }
+        let is_in_way = |lease: &Lease| !has_ended(lease) && has_its_gpus(lease);
         let victims: Vec<Token> =
             cleared.into_iter().filter(|token| lease(state, *token).is_some_and(is_in_way)).collect();
         // A job borrows no more once older ones of its tenant have ended.

@@ -85,6 +85,8 @@ pub(crate) struct Cycle<'a> {
     pub allowances: Allowances,
     /// By tenant, the job for which room is kept within its guarantee; `None` = its first job that had no room gets none.
     pub firsts: BTreeMap<TenantId, Option<First>>,
+    /// By tenant, the same for the last job for which others are making room.
+    pub claimants: BTreeMap<TenantId, First>,
     /// Machines that idle for a job which this cycle has not come to yet.
     pub idling: Option<(JobId, VecDeque<NodeId>)>,
     /// Of the last cycle.
@@ -208,6 +210,7 @@ impl<'a> Cycle<'a> {
             promised: Planned::default(),
             allowances: Allowances::default(),
             firsts: BTreeMap::new(),
+            claimants: BTreeMap::new(),
             idling: limits.memory.idling.clone().filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
             memory: limits.memory.clone(),
             licenses: Licenses::default(),

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use statemachine::account::Amounts;
 use statemachine::borrowed::Borrowed;
 use statemachine::fit;
-use statemachine::preemption::{Protection, Rights};
+use statemachine::preemption::{Protection, Reach, Rights};
 use statemachine::record::{Job, Node, NodeAdmin, Tenant};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
@@ -52,7 +52,8 @@ impl<'a> Waiting<'a> {
             return None;
         }
         let Some((tenant, gpu_type, most)) = self.guarantees().find(|guarantee| self.is_within(*guarantee)) else {
-            return self.exceeds().filter(|_| reason.ends_with_time());
+            let ends_none = self.look.start.as_ref().is_none_or(|start| start.victims.is_empty());
+            return self.exceeds().filter(|_| reason.ends_with_time() && ends_none);
         };
         let (uses, gpu_type) = (tenant.used.of_type(gpu_type), self.state.gpu_type_name(gpu_type));
         let why = self.obstacle(reason, reprieve);
@@ -127,16 +128,17 @@ impl<'a> Waiting<'a> {
                 "its jobs that go first take what is left of that".to_owned()
             }
             Reason::Reserved { job, .. } => format!("what is free is kept for job {job}, which goes first"),
+            _ if let Some(first) = self.look.behind => format!("that room is kept for job {first}, which goes first"),
             _ if state.meta.settings.planning.preemptions == 0 => {
                 "preemption is off; an operator can turn it on: ares policy set --preemptions 3".to_owned()
             }
-            _ => self.by_machines(),
+            _ => self.by_machines(Reach::Any),
         }
     }
 
     /// Why the machines that could run the job are not cleared for it.
-    fn by_machines(&self) -> String {
-        let machines = self.machines();
+    fn by_machines(&self, reach: Reach) -> String {
+        let machines = self.machines(reach);
         let needed = usize::from(self.shape.nodes);
         let free = machines.iter().filter(|(_, clearing)| matches!(clearing, Clearing::Free)).count();
         let cleared = free + machines.iter().filter(|(_, clearing)| matches!(clearing, Clearing::Possible)).count();
@@ -144,6 +146,8 @@ impl<'a> Waiting<'a> {
             return match self.shape.required_level() {
                 Some(level) => format!("no {} has enough machines that can be cleared for it", level.name()),
                 None if free >= needed => "it needs no further job to end: it waits for those that are ending, and for jobs that go first".to_owned(),
+                // Jobs that borrow can always end together, so one that does not is in the way.
+                None if reach == Reach::Any && self.state.meta.level >= 2 => self.by_machines(Reach::Borrowed),
                 None => "its machines can't be cleared together: other tenants would lose more than they borrow, or room is made for other jobs first".to_owned(),
             };
         }
@@ -191,12 +195,13 @@ impl<'a> Waiting<'a> {
     }
 
     /// The machines in service that could run the job on what is guaranteed.
-    fn machines(&self) -> Vec<(&'a Node, Clearing)> {
+    fn machines(&self, reach: Reach) -> Vec<(&'a Node, Clearing)> {
         let (state, open) = (self.state, without_safe_times(self.state));
         let victims: Vec<Token> = self.look.preempts.iter().flat_map(|made| &made.victims).copied().collect();
         let of_type = |(_, gpu_type, _): (&Tenant, GpuTypeId, u32)| {
             let asks = Amounts { gpus: [(gpu_type, self.shape.gpus())].into(), ..Amounts::default() };
             let mut rights = Rights::new(&open, self.task, &asks, &self.look.coming)?;
+            rights.set_reach(reach);
             victims.iter().for_each(|token| rights.count(*token));
             Some((gpu_type, rights))
         };

@@ -42,7 +42,7 @@ const SHORTEST_MS: u64 = 10_000;
 pub struct Memory {
     /// The jobs with planned starts, and those for which room is kept within a guarantee.
     pub(crate) planned: BTreeSet<JobId>,
-    /// Those of them whose start is known, without arrays: no job without a time limit should overtake them.
+    /// Those of them whose start is known or whose room is kept, without arrays: no job without a time limit should overtake them.
     pub(crate) told: BTreeSet<Waiter>,
     /// Those for which GPUs idle: no job of the same priority should overtake them any more. Small jobs that may would
     /// keep a few GPUs of each machine busy, and the others idle in vain. Of a job that takes one GPU of each machine,

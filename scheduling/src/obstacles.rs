@@ -7,7 +7,7 @@ use statemachine::fit::{self, NoFit};
 use statemachine::people::few;
 use statemachine::preemption::{Protection, Rights};
 use statemachine::record::{Alloc, Job, Node};
-use statemachine::{NodeId, Token};
+use statemachine::{JobId, NodeId, Token};
 
 use crate::entitled::Waiting;
 use crate::preempt::asks;
@@ -43,7 +43,7 @@ impl Waiting<'_> {
     /// Names the jobs that its planned start counts on ending.
     pub fn ends_then(&self) -> Option<String> {
         let victims = self.jobs_of(self.look.start.as_ref()?.victims.iter().copied())?;
-        Some(format!("{victims} will make room for it once its holders have ended"))
+        Some(format!("{victims} will make room for it once its holders have ended, or others that lose less work then"))
     }
 
     /// Says why its priority ends no job for an urgent one, if no preemptible job may be ended.
@@ -76,10 +76,18 @@ impl Waiting<'_> {
         })
     }
 
-    /// "job 7", "jobs 7, 9"; `None` if there is none.
+    /// A task of an array also as `ares queue` shows it.
+    pub fn id_of(&self, job: JobId) -> String {
+        match self.state.jobs.get(&job).and_then(|job| job.value.element()) {
+            Some(task) => format!("{job} ({}_{})", task.array, task.index),
+            None => job.to_string(),
+        }
+    }
+
+    /// "job 7", "jobs 7, 9 (3_1)"; `None` if there is none.
     pub fn jobs_of(&self, leases: impl Iterator<Item = Token>) -> Option<String> {
         let ids: Vec<String> =
-            leases.filter_map(|token| Some(self.state.leases.get(&token)?.value.task.job.to_string())).collect();
+            leases.filter_map(|token| Some(self.id_of(self.state.leases.get(&token)?.value.task.job))).collect();
         let word = if ids.len() == 1 { "job" } else { "jobs" };
         (!ids.is_empty()).then(|| format!("{word} {}", few(ids.iter().map(String::as_str))))
     }

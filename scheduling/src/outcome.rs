@@ -34,8 +34,8 @@ pub struct Plan {
     pub planned_starts: Vec<PlannedStart>,
     /// The jobs for which room is kept within their tenant's guarantee.
     pub firsts: Vec<JobId>,
-    /// How many tasks are on their way back to the queue, after the fault of a machine. Time alone ends what is kept for them.
-    pub returning: usize,
+    /// A task is on its way back to the queue, after the fault of a machine. Time alone ends what is kept for it.
+    pub has_returning: bool,
     /// Which running jobs end for which tasks.
     pub preempts: Vec<command::Preempt>,
     /// Cluster time from which the next running job may be ended for a waiting task.
@@ -95,6 +95,7 @@ impl Plan {
         let idling = self.planned_starts.iter().find(is_firm).map(|start| (start.task.job, machines(start)));
         let is_array = |job: JobId| state.jobs.get(&job).is_some_and(|job| job.value.array().is_some());
         let known = self.planned_starts.iter().filter(|start| start.known_start_ms().is_some()).map(|start| start.task);
+        let known = known.chain(self.firsts.iter().copied().map(TaskKey::only));
         let told = known.filter(|task| !state.claims.contains(task) && !is_array(task.job));
         let told = told.filter_map(|task| waiter_of(state, task)).collect();
         let mut parts = self.planned_starts.iter().flat_map(|start| &start.parts);

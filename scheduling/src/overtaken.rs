@@ -45,7 +45,7 @@ impl Waiting<'_> {
         found.sort_by_key(|(end_ms, id, ..)| (*end_ms, *id));
         let borrowed = Borrowed::without(state, &BTreeSet::new());
         let named = found.iter().take(NAMED).map(|(_, id, token, first)| {
-            format!("job {id}, submitted later, went first: {}", self.ground(*token, first, &borrowed))
+            format!("job {}, submitted later, went first: {}", self.id_of(*id), self.ground(*token, first, &borrowed))
         });
         let more = (found.len() > NAMED).then(|| format!("so did {} more", found.len() - NAMED));
         named.chain(more).collect()
@@ -88,9 +88,9 @@ impl Waiting<'_> {
             None if first.spec.priority > job.spec.priority => "its priority is higher",
             None if first.spec.nice() < job.spec.nice() => "its --nice is lower",
             _ if is_smaller => "it asks for less, and found room that was not kept for this job",
-            Some(_) => "its tenant had the turn then",
+            Some(_) => "its tenant had the turn then, or was within its guarantee",
             None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
-            None if is_fair => "it had waited longer for the time that it was likely to take",
+            None if is_fair => "it had waited longer for its likely run time, or its user had fewer jobs running then",
             None => "it found room that was not kept for this job",
         };
         why.to_owned()

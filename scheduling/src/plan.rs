@@ -199,9 +199,8 @@ impl<'a> Cycle<'a> {
                 self.coming.add(state, tenant, &place.parts);
                 self.allowances.add(state, tenant, &takes, until_ms);
                 self.licenses.take(&self.machines, spec);
-                if let Some(Some(first)) = self.firsts.get_mut(&tenant)
-                    && until_ms > first.within_ms
-                {
+                let firsts = self.firsts.get_mut(&tenant).into_iter().flatten().chain(self.claimants.get_mut(&tenant));
+                for first in firsts.filter(|first| until_ms > first.within_ms) {
                     first.spare = first.spare.saturating_sub(takes.gpus.values().sum());
                 }
                 for part in &place.parts {
@@ -246,21 +245,32 @@ impl<'a> Cycle<'a> {
         }
         let start = self.plan.planned_starts.get(before);
         let may = start.is_none() && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
-        let within_ms = may.then(|| precedence::within_ms(state, job, shape, &mut self.steps)).flatten();
-        let within_ms = within_ms.filter(|at_ms| *at_ms < state.meta.clock_ms.saturating_add(AHEAD_MS));
+        let within = may.then(|| precedence::within(state, job, shape, &mut self.steps)).flatten();
+        let within = within.filter(|(at_ms, _)| *at_ms < state.meta.clock_ms.saturating_add(AHEAD_MS));
         let (seen, planned) = ((state, self.machines.unheard), self.planned.by_tenant());
         let staying = || First::staying(seen, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
-        let first = within_ms.map(|within_ms| First::beyond(task.job, within_ms)).or_else(staying);
+        // What this plan has started for the tenant may hold the spare GPUs.
+        let started: u32 = planned.get(&job.tenant).map_or(0, |takes| takes.gpus.values().sum());
+        let beyond = |(at_ms, spare): (u64, u32)| First::beyond(task.job, (at_ms, spare.saturating_sub(started)));
+        let first = within.map(beyond).or_else(staying);
         self.plan.firsts.extend(first.map(|first| first.job));
         self.firsts.insert(job.tenant, first);
     }
 
     /// The job of its tenant that this one would keep from being within the guarantee.
     pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<First> {
-        let first = (*self.firsts.get(&job.tenant)?)?;
-        let is_itself = self.machines.state.jobs.get(&first.job).is_some_and(|first| first.value.seq == job.seq);
-        (shape.gpus() > first.spare && !is_itself && self.machines.room_until(&job.spec) > first.within_ms)
-            .then_some(first)
+        let state = self.machines.state;
+        let job_of = |first: &First| state.jobs.get(&first.job).map(|first| &first.value);
+        // Claims are served before the order is known. An urgent job does not wait for the grace of another one's victims.
+        let stands_before = |first: &&First| {
+            !state.preempts_by_class(job) && job_of(first).is_some_and(|first| first.spec.priority >= job.spec.priority)
+        };
+        let claimant = self.claimants.get(&job.tenant).filter(stands_before);
+        let is_kept_from = |first: &&First| {
+            let is_itself = || job_of(first).is_some_and(|first| first.seq == job.seq);
+            shape.gpus() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
+        };
+        self.firsts.get(&job.tenant).into_iter().flatten().chain(claimant).find(is_kept_from).copied()
     }
 
     /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
@@ -346,6 +356,12 @@ impl<'a> Cycle<'a> {
                     }
                     let until_ms = self.room_until_ms(job);
                     claim.parts.iter().for_each(|part| self.machines.keep_room(part, until_ms, false));
+                    let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
+                    let (shape, before) = (spec.shape_of(claim.parts.len(), gpus), self.promised.by_tenant());
+                    let first = shape
+                        .filter(|_| gpus > 0)
+                        .and_then(|shape| First::clearing(state, (task.job, job, &shape), before));
+                    self.claimants.extend(first.map(|first| (tenant, first)));
                     self.promised.add(state, tenant, &claim.parts);
                     let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
                     self.licenses.keep(&self.machines, (task.job, spec), (start_ms, false));
@@ -398,6 +414,7 @@ impl<'a> Cycle<'a> {
             return None;
         };
         if let Some(first) = First::clearing(state, (task.job, job, shape), self.coming.by_tenant()) {
+            self.plan.firsts.push(first.job);
             self.firsts.insert(tenant, Some(first));
         }
         self.victims.extend(&made.victims);
@@ -480,7 +497,7 @@ impl<'a> Cycle<'a> {
             return;
         }
         let state = self.machines.state;
-        let Some(start) = self.find_start((task.job, job), shape, true) else { return };
+        let Some(start) = self.find_start((task.job, job), (shape, 0), true) else { return };
         let takes = state.amounts_of(start.parts.iter().map(PlacePart::takes));
         let of_job = (job.tenant, &takes);
         let within_ms = self.allowances.within_ms(state, of_job, &self.planned, &mut self.steps);
@@ -512,7 +529,7 @@ impl<'a> Cycle<'a> {
         is_planned: bool,
     ) -> Result<PlannedStart, Option<u64>> {
         let state = self.machines.state;
-        let by_limits = self.find_start((task.job, job), shape, is_planned);
+        let by_limits = self.find_start((task.job, job), (shape, 0), is_planned);
         let by_ms = by_limits.as_ref().map_or(u64::MAX, |start| start.at_ms);
         let sooner = is_planned.then(|| self.start_by_clearing((task, job), shape, by_ms)).flatten();
         let Some((start, victims)) = sooner.or(by_limits.map(|start| (start, Vec::new()))) else { return Err(None) };
@@ -528,10 +545,15 @@ impl<'a> Cycle<'a> {
         Ok(PlannedStart { task, start_ms: start.at_ms, parts: start.parts, victims })
     }
 
-    /// The earliest time at which machines have room for the job, and these machines.
-    pub(crate) fn find_start(&mut self, (id, job): (JobId, &Job), shape: &Shape, is_planned: bool) -> Option<Start> {
+    /// The earliest time from `from_ms` on at which machines have room for the job, and these machines.
+    pub(crate) fn find_start(
+        &mut self,
+        (id, job): (JobId, &Job),
+        (shape, from_ms): (&Shape, u64),
+        is_planned: bool,
+    ) -> Option<Start> {
         let (state, spec) = (self.machines.state, &job.spec);
-        let from_ms = self.licenses.free_from(&self.machines, spec, &mut self.steps)?;
+        let from_ms = from_ms.max(self.licenses.free_from(&self.machines, spec, &mut self.steps)?);
         let from_ms = self.first_before(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
         self.machines.look_for(spec);
         self.machines.look_from(from_ms);

@@ -3,11 +3,12 @@
 //! machines are kept for it. So the jobs behind it wait until it is within; it then ends jobs that borrow.
 //!
 //! A first job that is within the guarantee stays so if its start rests on that: one later GPU would take its right to end others.
+//! So does a job while others make room for it: a later one would be the older attempt, and it would count as borrowing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::Amounts;
-use statemachine::record::{Job, NodeAdmin};
+use statemachine::record::{Job, Lease, NodeAdmin};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId};
 
@@ -32,9 +33,9 @@ pub(crate) struct First {
 }
 
 impl First {
-    /// For a job that is not within the guarantee before this time.
-    pub(crate) fn beyond(job: JobId, within_ms: u64) -> Self {
-        Self { job, within_ms, start_ms: Some(within_ms), spare: 0 }
+    /// For a job that is not within the guarantee before this time, and leaves so many GPUs of it then.
+    pub(crate) fn beyond(job: JobId, (within_ms, spare): (u64, u32)) -> Self {
+        Self { job, within_ms, start_ms: Some(within_ms), spare }
     }
 
     /// For a job that is within it, if others are to end for its planned start, or if a machine of its last attempt may be back soon.
@@ -44,28 +45,73 @@ impl First {
         start: Option<&PlannedStart>,
         planned: &BTreeMap<TenantId, Amounts>,
     ) -> Option<Self> {
-        let spare = spare(state, (job, shape), planned)?;
         let clearing_ms = start.filter(|start| !start.victims.is_empty()).map(|start| start.start_ms);
         let within_ms = clearing_ms.into_iter().chain(back_ms((state, unheard), task)).min()?;
+        let mut gone = Amounts::default();
+        fillers(state, job)
+            .iter()
+            .filter(|(end_ms, _)| *end_ms <= within_ms)
+            .for_each(|(_, lease)| gone.add(&lease.amounts));
+        let spare = spare(state, (job, shape), planned, &gone)?;
         Some(Self { job: task.job, within_ms, start_ms: start.and_then(PlannedStart::known_start_ms), spare })
     }
 
-    /// For a job that is within it and ends others in this plan. Placements are applied first, and must leave it that right.
+    /// For a job that is within it and ends others, now or in this plan. Placements are applied first, and must leave it that right.
     pub(crate) fn clearing(
         state: &State,
         (id, job, shape): (JobId, &Job, &Shape),
         coming: &BTreeMap<TenantId, Amounts>,
     ) -> Option<Self> {
-        Some(Self { spare: spare(state, (job, shape), coming)?, ..Self::beyond(id, state.meta.clock_ms) })
+        Some(Self::beyond(id, (state.meta.clock_ms, spare(state, (job, shape), coming, &Amounts::default())?)))
     }
 }
 
-/// What the job leaves of its tenant's guarantee, beside what the plan gives that; `None` if it is not within.
-fn spare(state: &State, (job, shape): (&Job, &Shape), planned: &BTreeMap<TenantId, Amounts>) -> Option<u32> {
+/// The running jobs of its tenant that were submitted after this one and have a known end, with that, the first to end first.
+/// They fill a gap before its start.
+fn fillers<'a>(state: &'a State, job: &Job) -> Vec<(u64, &'a Lease)> {
+    let is_later = |other: &Job| other.tenant == job.tenant && other.seq > job.seq;
+    let leases = state.leases.iter().map(|(_, lease)| &lease.value);
+    let later = leases.filter(|lease| state.jobs.get(&lease.task.job).is_some_and(|other| is_later(&other.value)));
+    let mut found: Vec<_> = later.filter_map(|lease| Some((lease_end_ms(state, lease)?, lease))).collect();
+    found.sort_by_key(|(end_ms, _)| *end_ms);
+    found
+}
+
+/// If only such jobs keep this one beyond its guarantee: when enough of them have ended, and the state in which its tenant uses
+/// that much less.
+pub(crate) fn without_fillers(
+    state: &State,
+    (job, shape): (&Job, &Shape),
+    gpu_type: GpuTypeId,
+) -> Option<(u64, State)> {
+    let tenant = state.tenants.get(&job.tenant)?;
+    let most = tenant.policy.guaranteed.get(&gpu_type)?.checked_sub(shape.gpus())?;
+    let lacking = tenant.used.of_type(gpu_type).checked_sub(most).filter(|lacking| *lacking > 0)?;
+    let mut gone = Amounts::default();
+    let (within_ms, _) = fillers(state, job).into_iter().find(|(_, lease)| {
+        gone.add(&lease.amounts);
+        gone.of_type(gpu_type) >= lacking
+    })?;
+    let mut then = state.clone();
+    for (id, _) in state.tenant_chain(job.tenant) {
+        then.tenants.update(&id, |tenant| tenant.used.take(&gone));
+    }
+    Some((within_ms, then))
+}
+
+/// What the job leaves of its tenant's guarantee, with what the plan gives that and without what is gone by then; `None` if it is
+/// not within.
+fn spare(
+    state: &State,
+    (job, shape): (&Job, &Shape),
+    planned: &BTreeMap<TenantId, Amounts>,
+    gone: &Amounts,
+) -> Option<u32> {
     let tenant = state.tenants.get(&job.tenant).filter(|tenant| !tenant.policy.guaranteed.is_empty())?;
     let used = used(planned, job.tenant, tenant);
+    let used = |of: GpuTypeId| used.of_type(of).saturating_sub(gone.of_type(of));
     let accepted = tenant.policy.guaranteed.iter().filter(|(gpu_type, _)| shape.accepts(**gpu_type));
-    accepted.filter_map(|(of, most)| most.checked_sub(used.of_type(*of).saturating_add(shape.gpus()))).max()
+    accepted.filter_map(|(of, most)| most.checked_sub(used(*of).saturating_add(shape.gpus()))).max()
 }
 
 /// Until when a machine is expected back that failed under the task's last attempt, and is still away.
@@ -78,9 +124,9 @@ fn back_ms((state, unheard): (&State, &BTreeSet<NodeId>), task: TaskKey) -> Opti
     last.nodes.iter().any(is_away).then(|| state.meta.clock_ms.saturating_add(left_ms))
 }
 
-/// When the job is within its tenant's guarantee, by the time limits of the tenant's running jobs. `None` if it is already, if that
-/// is unknown, if the tenant borrows, or if no other tenant waits.
-pub(crate) fn within_ms(state: &State, job: &Job, shape: &Shape, steps: &mut u64) -> Option<u64> {
+/// When the job is within its tenant's guarantee, by the time limits of the tenant's running jobs, and the GPUs that it leaves of
+/// that then. `None` if it is already, if that is unknown, if the tenant borrows, or if no other tenant waits.
+pub(crate) fn within(state: &State, job: &Job, shape: &Shape, steps: &mut u64) -> Option<(u64, u32)> {
     let (tenant, gpus) = (state.tenants.get(&job.tenant)?, shape.gpus());
     let lacks = |(gpu_type, guaranteed): (&GpuTypeId, &u32)| {
         let left = guaranteed.checked_sub(tenant.used.of_type(*gpu_type))?;
@@ -97,7 +143,8 @@ pub(crate) fn within_ms(state: &State, job: &Job, shape: &Shape, steps: &mut u64
         own.filter_map(|lease| Some((lease_end_ms(state, lease)?, lease.amounts.of_type(gpu_type)))).collect();
     ends.sort_unstable();
     ends.into_iter().find_map(|(end_ms, freed)| {
+        let spare = freed.checked_sub(lacking);
         lacking = lacking.saturating_sub(freed);
-        (lacking == 0).then_some(end_ms)
+        spare.map(|spare| (end_ms, spare))
     })
 }

@@ -63,7 +63,7 @@ impl Cycle<'_> {
     /// Keeps a part for each such task on the machines that it has left, where these have room for one.
     pub(crate) fn keep_for_returning(&mut self) {
         for Returning { task, job, back_ms, nodes, held } in returning(self.machines.state, &self.cache.held) {
-            self.plan.returning += 1;
+            self.plan.has_returning = true;
             self.steps += nodes.len() as u64;
             self.machines.look_for(&job.spec);
             let shape = self.shape_of(&job.spec);

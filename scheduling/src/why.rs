@@ -473,8 +473,8 @@ fn outranked(
     if alone.placed.is_none() && start_ms(&alone) >= start_ms(look) {
         return None;
     }
-    let within_ms = precedence::within_ms(state, job, &state.cut_of(&job.spec), &mut 0);
-    if let Some(within_ms) = within_ms.filter(|_| known.memory.planned.contains(&task.job)) {
+    let within = precedence::within(state, job, &state.cut_of(&job.spec), &mut 0);
+    if let Some((within_ms, _)) = within.filter(|_| known.memory.planned.contains(&task.job)) {
         let told = format!(
             "its tenant's jobs behind it wait until it is within the guarantee, in {} at the latest; jobs that borrow then make room",
             span(within_ms.saturating_sub(state.meta.clock_ms))

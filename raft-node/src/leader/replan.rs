@@ -85,7 +85,7 @@ impl Left {
 impl Settled {
     /// `None` when the cycle was not complete, preempts jobs, or keeps room for tasks that are not in the queue.
     pub fn after(plan: &Plan, limits: &Limits, state: &State, unheard: BTreeSet<NodeId>) -> Option<Self> {
-        if plan.unfinished || limits.after.is_some() || !plan.preempts.is_empty() || plan.returning > 0 {
+        if plan.unfinished || limits.after.is_some() || !plan.preempts.is_empty() || plan.has_returning {
             return None;
         }
         let mut left = BTreeMap::new();

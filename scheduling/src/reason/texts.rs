@@ -94,7 +94,7 @@ impl fmt::Display for Reason {
                 write!(f, "needs {needs}; what is free is kept for job {job}, ")?;
                 match starts_in_ms {
                     Some(ms) => write!(f, "which starts in {} at the latest", coming(*ms))?,
-                    None => f.write_str("which waits for jobs without a time limit")?,
+                    None => f.write_str("which waits for a machine, or for jobs without a time limit")?,
                 }
                 if *may_end {
                     write!(f, "; a time limit does not help, since job {job} may end this one")?;
@@ -173,7 +173,9 @@ fn told_away(able: u32, away: &[(u32, &str)]) -> String {
 
 /// Holds that a person can end come first.
 fn held(holds: Holds) -> &'static str {
-    if holds.user {
+    if holds.user && holds.restore {
+        "on hold until it is released, and then while a machine may still run an attempt that the restored cluster does not know"
+    } else if holds.user {
         "on hold until it is released"
     } else if holds.launch {
         "on hold: 20 attempts in a row failed by no fault of the job; see its attempts, then release it"

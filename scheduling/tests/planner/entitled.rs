@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::why::{Why, why_after};
-use scheduling::{Outlook, Start};
+use scheduling::{Outlook, Start, recall};
 use statemachine::borrowed::Borrowed;
 use statemachine::command::{SetPolicy, SetTenant};
 use statemachine::selector::Selector;
@@ -171,6 +171,79 @@ fn a_later_job_does_not_take_the_room_within_the_guarantee_that_such_a_start_nee
     assert!(groups.runs(gang) && groups.runs(notebook));
 }
 
+/// The last holder ends in steps, and the notebook would be first by its wait.
+#[test]
+fn nor_does_it_while_the_last_holder_ends() {
+    for step in ["overdue", "ending", "preemption refused", "new leader"] {
+        let (mut groups, short, _) = with_a_borrower();
+        let gang = groups.submit("speech", whole(2), 600);
+        groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+        let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
+        groups.settle();
+        let token = groups.lease(short).unwrap();
+        match step {
+            "overdue" => groups.site.wait_ms(5 * MINUTE),
+            "ending" => groups.site.cancel(short),
+            _ => groups.site.finish(token),
+        }
+        for _ in 0..3 {
+            let (state, unheard) = (&groups.site.state, &groups.site.unheard);
+            if step == "new leader" {
+                groups.limits.memory = recall(state, &mut Cache::default(), unheard);
+            }
+            let plan = plan(state, &mut Cache::default(), &groups.limits, unheard);
+            groups.limits.memory = plan.memory(state);
+            assert_eq!(plan.places, [], "{step}");
+            assert!(groups.limits.memory.kept_for().told.contains(&gang), "{step}");
+        }
+        if groups.runs(short) {
+            groups.site.drain(token);
+        }
+        groups.settle();
+        assert!(groups.runs(gang) && groups.runs(notebook), "{step}");
+    }
+}
+
+#[test]
+fn nor_while_room_is_made_since_the_gang_would_then_borrow() {
+    let (mut groups, short, borrower) = with_a_borrower();
+    let gang = groups.submit("speech", whole(2), 60);
+    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
+    groups.site.finish(groups.lease(short).unwrap());
+    for _ in 0..3 {
+        assert_eq!(groups.cycle().places, []);
+    }
+    groups.tells(notebook, &format!("job {gang} needs room within the guarantee"));
+    groups.site.drain(groups.lease(borrower).unwrap());
+    groups.settle();
+    assert!(groups.runs(gang) && groups.lease(gang) < groups.lease(notebook));
+}
+
+#[test]
+fn nor_behind_a_short_job_of_its_tenant_in_the_gap() {
+    let mut groups = Groups::new(5, [16; 3]);
+    groups.submit("vision", gpus(8), 0);
+    let holder = groups.submit("vision", gpus(4), 10);
+    groups.submit("nlp", whole(2), 0);
+    let borrower = groups.submit("nlp", gpus(8), 0);
+    let gang = groups.submit("speech", whole(2), 60);
+    let told = groups.why(gang).latest;
+    let short = groups.submit("speech", gpus(1), 2);
+    assert!(groups.runs(short) && matches!(told, Start::At(_)));
+    assert_eq!(groups.why(gang).latest, told);
+    groups.tells(gang, &format!("job {borrower} will make room for it"));
+    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
+    for ends in [short, holder] {
+        groups.settle();
+        assert!(!groups.runs(notebook));
+        groups.site.finish(groups.lease(ends).unwrap());
+    }
+    groups.settle();
+    assert!(groups.runs(gang) && groups.lease(gang) < groups.lease(notebook));
+}
+
 /// A gang of nlp has lost a machine, which is still away; the others have what is guaranteed to them. A notebook of nlp follows.
 fn with_a_machine_away() -> (Groups, JobId, JobId) {
     let mut groups = Groups::equal();
@@ -187,7 +260,9 @@ fn with_a_machine_away() -> (Groups, JobId, JobId) {
 #[test]
 fn a_gang_stays_within_the_guarantee_while_its_machine_reboots() {
     let (mut groups, gang, _) = with_a_machine_away();
+    assert_eq!(groups.limits.memory.kept_for().told, [gang], "so that the notebook does not come to stand before it");
     groups.site.wait_ms(10 * MINUTE);
+    groups.settle();
     groups.site.unheard.clear();
     groups.settle();
     assert!(groups.runs(gang));
@@ -224,6 +299,25 @@ fn a_job_behind_its_tenants_first_one_is_not_told_that_free_gpus_are_kept_if_non
     groups.submit("nlp", gpus(8), 60);
     let behind = groups.submit("nlp", gpus(8), 60);
     assert_eq!(groups.why(behind).reason.code(), "GPUS_BUSY");
+}
+
+#[test]
+fn a_job_has_what_its_tenants_first_one_leaves_of_the_guarantee_and_is_told_of_the_rest() {
+    let mut groups = Groups::new(1, [0, 4, 8]);
+    groups.submit("vision", gpus(1), 0);
+    groups.submit("nlp", gpus(7), 1_200);
+    let first = groups.submit("nlp", gpus(7), 0);
+    groups.submit("speech", gpus(2), 0);
+    let notebook = groups.submit("nlp", gpus(1), 0);
+    assert!(groups.runs(notebook) && !groups.runs(first));
+
+    let mut groups = Groups::new(1, [0, 4, 8]);
+    groups.submit("vision", gpus(1), 0);
+    groups.submit("nlp", gpus(7), 1_200);
+    let first = groups.submit("nlp", gpus(8), 0);
+    groups.submit("speech", gpus(2), 0);
+    let notebook = groups.submit("nlp", gpus(1), 0);
+    groups.tells(notebook, &format!("(it uses 7 of 8 h100), but that room is kept for job {first}"));
 }
 
 #[test]

@@ -120,7 +120,7 @@ fn jobs_without_a_limit_are_waited_for_and_the_machine_with_the_fewest_is_kept()
     assert_eq!(site.name(plan.planned_starts[0].parts[0].node), "n02");
     assert!(plan.planned_starts[0].start_ms >= ENDLESS_MS && plan.planned_starts[0].known_start_ms().is_none());
     assert_eq!(plan.places.iter().map(|place| place.task.job).collect::<Vec<_>>(), [limited]);
-    assert!(site.reason(endless).to_string().ends_with("which waits for jobs without a time limit"));
+    assert!(site.reason(endless).to_string().ends_with("or for jobs without a time limit"));
 }
 
 #[test]
