@@ -37,6 +37,7 @@ mod scripts;
 mod secure;
 mod service;
 mod simulate;
+mod slow_disks;
 mod slurm;
 mod srun;
 mod start;

@@ -147,7 +147,7 @@ impl Core {
             .map_err(|err| internal("configure Raft")(err.to_string()))?;
         config.enable_elect = place != Place::Copy;
         let network = Network::new(pool.clone(), log.reader());
-        let store = LogStore::new(log.clone());
+        let store = LogStore::new(log.clone()).telling(pool.ballot.clone());
         let machine = StateMachine::new(shared.clone(), mender);
         let raft = Raft::new(identity.replica, Arc::new(config), network, store, machine)
             .await

@@ -53,7 +53,7 @@ kinds! {
     Slow "delay-and-reorder" 2;
     /// Links lose what is sent, in bursts.
     Loss "loss" 1;
-    /// One disk is slow.
+    /// One disk is slow, or all are.
     SlowDisk "slow-sync" 2;
     /// One disk is full.
     FullDisk "full-disk" 1;

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::Stream;
@@ -14,6 +15,7 @@ use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::{Done, EntryId, Log, LogError, LogReader, Record};
+use crate::raft::ballot::Ballot;
 use crate::raft::types::{Entry, EntryPayload, LeaderId, LogId, Payload, TypeConfig, Vote};
 use crate::runtime::blocking;
 
@@ -30,11 +32,17 @@ const MEMBERSHIP: u8 = 2;
 #[derive(Clone)]
 pub struct LogStore {
     log: Arc<Log>,
+    ballot: Ballot,
 }
 
 impl LogStore {
     pub fn new(log: Arc<Log>) -> LogStore {
-        LogStore { log }
+        LogStore { log, ballot: Ballot::default() }
+    }
+
+    /// Tells the ballot how long votes take.
+    pub fn telling(self, ballot: Ballot) -> LogStore {
+        LogStore { ballot, ..self }
     }
 }
 
@@ -58,9 +66,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = super::Vote { term: vote.leader_id.term, node: vote.leader_id.node_id, committed: vote.committed };
-        let (done, durable) = oneshot::channel();
+        let (began, (done, durable)) = (Instant::now(), oneshot::channel());
         self.log.save_vote(vote, Box::new(move |result| drop(done.send(result))))?;
         durable.await.map_err(|_| LogError::Stopped("its IO thread ended".into()))??;
+        self.ballot.saved(began.elapsed());
         Ok(())
     }
 

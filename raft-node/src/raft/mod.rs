@@ -3,6 +3,7 @@
 
 pub mod acquaintance;
 pub mod adapter;
+pub mod ballot;
 mod bell;
 pub mod book;
 pub mod build;

@@ -19,6 +19,7 @@ use proto::v1::{MissingFilesRequest, PeerBytes};
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
+use super::ballot::VOTE;
 use super::parts::snapshot_parts;
 use super::pool::{CONNECT, Client, Lane, Pool, READ_INDEX, SNAPSHOT, locked, within};
 use super::types::{Peer, Snapshot, SnapshotFiles, TypeConfig, Vote};
@@ -258,9 +259,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(rpc, option.soft_ttl(), false).await
+        self.ask_vote(rpc, VOTE, false).await
     }
 
     async fn pre_vote(
@@ -268,6 +269,9 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
+        if self.pool.ballot.is_open() {
+            return Err(RPCError::Unreachable(Unreachable::from_string("the last election may still be under way")));
+        }
         self.ask_vote(rpc, option.soft_ttl(), true).await
     }
 

@@ -27,6 +27,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 use trust::Tls;
 
+use super::ballot::Ballot;
 use super::book::Book;
 use super::types::Peer;
 use crate::sockets;
@@ -121,6 +122,7 @@ pub struct Pool {
     strangers: Arc<Notify>,
     /// While set, this replica sends neither entries nor heartbeats, so that the others elect a leader.
     pub(super) silent: Arc<AtomicBool>,
+    pub ballot: Ballot,
     /// `None` in an open cluster.
     tls: Option<Tls>,
 }
@@ -146,6 +148,7 @@ impl Pool {
             book: Arc::default(),
             strangers: Arc::default(),
             silent: Arc::default(),
+            ballot: Ballot::default(),
             tls,
         }
     }

@@ -120,7 +120,8 @@ impl proto::v1::peer_server::Peer for PeerService {
     async fn pre_vote(&self, request: Request<PeerBytes>) -> Result<Response<PeerBytes>, Status> {
         self.check(&request)?;
         let ask: VoteRequest<TypeConfig> = opened(request.into_inner())?;
-        let answer = self.caution.pre_vote(&self.raft, ask).await.map_err(stopped)?;
+        let mut answer = self.caution.pre_vote(&self.raft, ask).await.map_err(stopped)?;
+        answer.vote_granted &= !self.acquaintance.pool().ballot.is_open();
         Ok(Response::new(wire::seal(&answer)))
     }
 

@@ -50,6 +50,7 @@ openraft::declare_raft_types!(
         R = ApplyReply,
         NodeId = u64,
         Node = Peer,
+        AsyncRuntime = super::ballot::Runtime,
 );
 
 /// Identifies a leader: its term and replica.

@@ -65,8 +65,10 @@ impl Drive {
             }
             Kind::SlowDisk => {
                 let share = 1 + (fault.chance >> 8) as u32 % 10;
-                self.group.sync_every(target, Some(SLOW_SYNC * share / 10));
-                self.at(for_time, Later::Sync(target));
+                for id in if (fault.chance >> 16).is_multiple_of(3) { self.group.up() } else { vec![target] } {
+                    self.group.sync_every(id, Some(SLOW_SYNC * share / 10));
+                    self.at(for_time, Later::Sync(id));
+                }
                 self.took(fault.kind);
             }
             Kind::FullDisk => {
