@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::discovery::nvml::NOT_STARTED;
+use crate::kernel_text;
 
 /// The version of the loaded kernel module.
 const MODULE: &str = "sys/module/nvidia/version";
@@ -64,7 +65,7 @@ impl Driver {
 fn upgraded(root: &Path) -> Option<String> {
     let loaded = fs::read_to_string(root.join(MODULE)).ok()?;
     let loaded = loaded.trim();
-    let link = directory(&fs::read_to_string(root.join(MAPS)).ok()?)?.join(LINK);
+    let link = directory(&kernel_text::read(root.join(MAPS)).ok()?)?.join(LINK);
     let library = fs::canonicalize(root.join(link.strip_prefix("/").ok()?)).ok()?;
     // Some systems, such as WSL, have one file without a version.
     let installed = library.file_name()?.to_str()?.strip_prefix(LIBRARY).filter(|version| version.contains('.'))?;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use proto::{Members, hex};
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 
 use super::copied::{self, Note};
 use crate::lock::Lock;
@@ -28,6 +29,8 @@ pub enum Error {
         "another agent uses {0}, or a backup has locked it: give this agent a directory of its own with --dir, or start it again later"
     )]
     InUse(PathBuf),
+    #[error("{path} can't be locked: {source}. An agent's directory needs a file system with locks, best a local one")]
+    NoLock { path: PathBuf, source: io::Error },
     #[error("{path} holds {text:?}, which is no machine id: restore the file, or start with a new directory")]
     BadMachine { path: PathBuf, text: String },
     #[error(
@@ -104,7 +107,10 @@ impl Identity {
         let path = dir.join(LOCK);
         let lock = OpenOptions::new().create(true).truncate(false).read(true).write(true).open(&path);
         let lock = lock.map_err(at(&path))?;
-        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| Error::InUse(dir.clone()))?;
+        flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|errno| match errno {
+            Errno::WOULDBLOCK => Error::InUse(dir.clone()),
+            errno => Error::NoLock { path: path.clone(), source: errno.into() },
+        })?;
         let held = Lock(lock);
         let lock = &held.0;
         let boot = boot_id(Path::new(PROC))?;

@@ -12,6 +12,7 @@ use rustix::process::{PidfdFlags, getpid, pidfd_open};
 
 use super::accounts::{Accounts, look_up};
 use super::{Error, Hold, Options};
+use crate::kernel_text;
 use crate::shim::PROBE;
 use crate::shim::contain::may_kill_in;
 use crate::shim::record::{Containment, Pid, User, replace};
@@ -71,7 +72,7 @@ pub fn of_jobs(options: &Options, node: &str) -> Result<(Accounts, Option<NoJobs
 fn unable_to_kill() -> Option<NoJobs> {
     let why = "its agent could start jobs of another user and not end them: add CAP_KILL to its capabilities (of a systemd unit: \
                CapabilityBoundingSet) and start it again";
-    let may_kill = std::fs::read_to_string("/proc/self/status").is_ok_and(|status| may_kill(&status));
+    let may_kill = kernel_text::read("/proc/self/status").is_ok_and(|status| may_kill(&status));
     (!may_kill).then(|| NoJobs { word: "CAP_KILL", why: why.to_owned() })
 }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 
+use crate::kernel_text;
 use crate::shim::cpu_time;
 
 /// The variable that systemd sets for the processes of a unit.
@@ -95,7 +96,7 @@ pub async fn look(cpu_seconds: Option<u64>) {
     if std::env::var_os(INVOCATION).is_none() {
         return;
     }
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let groups = kernel_text::read("/proc/self/cgroup").unwrap_or_default();
     let Some(unit) = unit(&groups) else { return };
     let mut show = tokio::process::Command::new("systemctl");
     let names = SETTINGS.each_ref().map(|setting| setting.name).join(",");

@@ -19,6 +19,7 @@ use super::streak::Streak;
 use crate::discovery::vitals::Occupancy;
 use crate::discovery::xid::Step;
 use crate::discovery::{Failed, GpuBackend};
+use crate::kernel_text;
 
 /// How long the driver has to free the memory of a job that ended.
 pub const GRACE: Duration = Duration::from_secs(20);
@@ -344,7 +345,7 @@ const OWN: [&str; 3] = ["nvidia-", "nv-hostengine", "dcgm"];
 
 /// A process as people look for it; `None` = it is one of the driver's own.
 fn program(pid: u32) -> Option<String> {
-    let name = std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    let name = kernel_text::read(format!("/proc/{pid}/comm")).unwrap_or_default();
     match name.trim_end() {
         "" => Some(pid.to_string()),
         name if OWN.iter().any(|own| name.starts_with(own)) => None,

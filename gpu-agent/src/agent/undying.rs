@@ -17,6 +17,7 @@ use rustix::process::test_kill_process;
 
 use super::remarks::span;
 use super::shims::{Obstacle, Shims};
+use crate::kernel_text;
 use crate::shim::contain::{Remains, children};
 use crate::shim::groups::Own;
 
@@ -177,19 +178,19 @@ fn in_the_way(proc: &Path, Obstacle { remains, job }: Obstacle) -> Option<Proces
     if rustix::process::Pid::from_raw(pid).is_some_and(|pid| test_kill_process(pid) != Err(Errno::PERM)) {
         return None;
     }
-    let name = fs::read_to_string(proc.join(format!("{pid}/comm"))).unwrap_or_default().trim_end().to_owned();
+    let name = kernel_text::read(proc.join(format!("{pid}/comm"))).unwrap_or_default().trim_end().to_owned();
     Some(Process { why, job, pid, name, place: None, thaws: None, since: Instant::now() })
 }
 
 /// Returns the process if it was killed or is ending but still exists.
 fn undying(proc: &Path, pid: i32) -> Option<Process> {
     let dir = proc.join(pid.to_string());
-    let status = fs::read_to_string(dir.join("status")).ok()?;
+    let status = kernel_text::read(dir.join("status")).ok()?;
     let hanging = match field(&status, "State") {
         Some(state) if !state.starts_with('Z') => is_killed(&status).then_some(dir),
         // The main thread has ended, but another thread may hang.
         Some(_) if field(&status, "Threads") != Some("1") => threads(&dir).into_iter().find(|thread| {
-            let status = fs::read_to_string(thread.join("status")).unwrap_or_default();
+            let status = kernel_text::read(thread.join("status")).unwrap_or_default();
             field(&status, "State").is_some_and(|state| !state.starts_with('Z')) && is_killed(&status)
         }),
         _ => None,

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use super::backend::BackendError;
 use super::cpulist::CpuList;
 use super::machine::{Host, NumaNode};
+use crate::kernel_text;
 
 /// Reads CPUs by NUMA node and the memory.
 pub fn read(root: &Path) -> Result<Host, BackendError> {
@@ -23,7 +24,7 @@ pub struct Cpu {
 
 /// The kind of CPU. An unknown CPU counts as the slowest known server type.
 pub fn cpu(root: &Path) -> Cpu {
-    let text = std::fs::read_to_string(root.join("proc/cpuinfo")).unwrap_or_default();
+    let text = kernel_text::read(root.join("proc/cpuinfo")).unwrap_or_default();
     let field = |name: &str| {
         text.lines().find_map(|line| {
             line.split_once(':').filter(|(key, _)| key.trim() == name).map(|(_, value)| value.trim().to_owned())
@@ -95,7 +96,7 @@ fn unreadable(path: &Path, why: &str) -> BackendError {
 
 /// The CPUs that this process may run on; `None` = the kernel does not say.
 fn allowed(root: &Path) -> Option<CpuList> {
-    let status = std::fs::read_to_string(root.join("proc/self/status")).ok()?;
+    let status = kernel_text::read(root.join("proc/self/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?;
     CpuList::parse(line).ok().filter(|cpus| !cpus.is_empty())
 }
@@ -113,7 +114,7 @@ fn memory_mib(root: &Path) -> Result<u64, BackendError> {
 /// The least memory limit of this process's control groups (v2 or v1). In a container the root of the visible tree is the
 /// container's own group.
 fn cgroup_limit_mib(root: &Path) -> Option<u64> {
-    let groups = std::fs::read_to_string(root.join("proc/self/cgroup")).unwrap_or_default();
+    let groups = kernel_text::read(root.join("proc/self/cgroup")).unwrap_or_default();
     let limit = |path: PathBuf| std::fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
     let least = |line: &str| {
         let (_, named) = line.split_once(':')?;

@@ -17,6 +17,7 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use super::inside::Container;
 use super::record::{self, Containment, is_gone};
 use super::{groups, hidden, limits};
+use crate::kernel_text;
 
 /// How many times in a row to look for new descendants.
 const LOOKS: usize = 100;
@@ -197,7 +198,7 @@ pub fn left() -> Vec<Left> {
     let look = |pid: i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let line = String::from_utf8_lossy(&line);
-        let name = fs::read_to_string(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned();
+        let name = kernel_text::read(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned();
         let input = fs::read_link(format!("/proc/{pid}/fd/0"));
         let reads_pipe = input.is_ok_and(|from| from.as_os_str().as_encoded_bytes().starts_with(b"pipe:"));
         // A zombie has no command line.
@@ -219,7 +220,7 @@ fn processes(proc: &str) -> io::Result<Vec<i32>> {
 }
 
 fn parent(pid: i32) -> Option<i32> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit(')').next()?.split_ascii_whitespace().nth(1)?.parse().ok()
 }
 

@@ -14,6 +14,7 @@ use nix::unistd::Pid;
 use super::contain::descendants;
 use super::record::{Group, Resource, Used};
 use crate::clock::boot_ms;
+use crate::kernel_text;
 
 /// How fast a rank may fill its memory, in bytes a millisecond: decides how soon to look again.
 const FILLS: u64 = 4 << 20;
@@ -159,7 +160,7 @@ fn of_processes(limit: u64) -> Vec<(u64, i32)> {
     let all = descendants(Pid::this().as_raw());
     let each = |file: &str, names: [&str; 2]| -> Vec<(u64, i32)> {
         let read = |pid: &i32| {
-            let text = fs::read_to_string(format!("/proc/{pid}/{file}")).ok()?;
+            let text = kernel_text::read(format!("/proc/{pid}/{file}")).ok()?;
             Some((kib(&text, names) << 10, *pid))
         };
         all.iter().filter_map(read).collect()

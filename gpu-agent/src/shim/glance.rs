@@ -7,6 +7,7 @@ use std::path::Path;
 
 use super::gauge::{in_use, kib, most};
 use super::record::{GROUPS, Group, PROC, Pid, Resource, TICK_MS};
+use crate::kernel_text;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Glance {
@@ -54,7 +55,7 @@ impl Processes {
         let group = memory_group(dir);
         let (mut bytes, mut largest) = (group.as_ref().map_or(0, in_use), 0);
         for pid in &all {
-            let read = |file: &str| fs::read_to_string(format!("{PROC}/{pid}/{file}")).ok();
+            let read = |file: &str| kernel_text::read(format!("{PROC}/{pid}/{file}")).ok();
             let Some(status) = read("status") else { continue };
             largest = largest.max(kib(&status, ["VmHWM"]) << 10);
             if group.is_none() {

@@ -6,6 +6,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::kernel_text;
+
 /// A process that was reaped can still be leaving its group: how often, and how long each time, to wait for that.
 const LEAVES: usize = 10;
 const LEAVING: Duration = Duration::from_millis(1);
@@ -24,7 +26,7 @@ impl Own {
 
     /// Those of the process with this directory in /proc, where this process finds them.
     pub fn of_process(process: &Path) -> Self {
-        let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+        let read = |path: &Path| kernel_text::read(path).unwrap_or_default();
         Self::of(&read(&process.join("cgroup")), &read(Path::new("/proc/self/mountinfo")))
     }
 

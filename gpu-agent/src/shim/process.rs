@@ -7,10 +7,13 @@ use std::iter::successors;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use nix::sys::prctl::get_child_subreaper;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
+use super::OWN;
 use super::contain::descendants;
+use crate::kernel_text;
 
 const SHELLS: [&str; 12] =
     ["sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "yash", "fish", "busybox", "csh", "tcsh"];
@@ -36,8 +39,8 @@ pub struct Process {
 impl Process {
     /// `None` = the process is gone, or is a zombie.
     pub fn read(pid: i32) -> Option<Self> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
+        let status = kernel_text::read(format!("/proc/{pid}/status")).ok()?;
         let process = Self::parse(pid, &stat, &status)?;
         Some(Self { is_shell: is_shell(pid, &process.name), ..process })
     }
@@ -144,6 +147,18 @@ impl Family {
                     && !all.above(process).any(|above| above.passes_on(signal))
         };
         Self(all.0.iter().filter(is_one).cloned().collect())
+    }
+
+    /// Those that have left `first` for good, as a daemon does: this process has adopted them. Keepers of steps are none.
+    pub fn daemons(&self, first: i32) -> Vec<Process> {
+        if Pid::this().as_raw() != 1 && get_child_subreaper() != Ok(true) {
+            return Vec::new();
+        }
+        let (all, own) = (Self::here(), fs::read_link(OWN).ok());
+        let is_keeper = |process: &Process| fs::read_link(format!("/proc/{}/exe", process.pid)).ok() == own;
+        let adopted = all.0.iter().filter(|it| all.parent(it).is_none() && it.pid != first && !is_keeper(it));
+        let is_other = |process: &&Process| self.0.iter().all(|known| known.pid != process.pid);
+        all.with_all_below(adopted.collect()).into_iter().filter(is_other).cloned().collect()
     }
 
     fn parent(&self, process: &Process) -> Option<&Process> {

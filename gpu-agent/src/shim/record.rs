@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::control::Control;
 use crate::clock;
+use crate::kernel_text;
 
 pub const PROC: &str = "/proc";
 
@@ -388,7 +389,7 @@ impl Pid {
 
     /// The process and its state: `R`, `S`, `Z` ...
     fn look(proc: &Path, number: i32) -> io::Result<(Self, char)> {
-        let stat = fs::read_to_string(proc.join(format!("{number}/stat")))?;
+        let stat = kernel_text::read(proc.join(format!("{number}/stat")))?;
         let parse = || {
             // The command's name, in parentheses, may hold blanks and parentheses.
             let mut rest = stat.rsplit(')').next()?.split_ascii_whitespace();

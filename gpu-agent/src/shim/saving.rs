@@ -37,6 +37,8 @@ pub struct Saving {
     /// As it was before the signal.
     family: Family,
     savers: Vec<Process>,
+    /// They serve the savers, if any, and get the signal after them.
+    daemons: Vec<Process>,
     waits: Vec<Wait>,
     /// Others that have the signal.
     told: Vec<i32>,
@@ -66,7 +68,9 @@ impl Saving {
         let (group, began) = (first.as_raw(), Instant::now());
         let family = Family::of(group, signal);
         let savers: Vec<Process> = family.savers(signal).cloned().collect();
+        let daemons = family.daemons(group);
         if savers.is_empty() {
+            end(daemons.iter(), signal);
             // Reaches also what starts at this moment.
             let _ = killpg(first, signal);
             end(family.0.iter().filter(|it| it.group != group || it.ends_with_terminal(signal)), signal);
@@ -84,7 +88,7 @@ impl Saving {
         send(frozen.iter().copied(), Signal::SIGSTOP);
         send(savers.iter().map(|it| it.pid), signal);
         send(family.0.iter().map(|it| it.pid).filter(|pid| !frozen.contains(pid)), Signal::SIGCONT);
-        Some(Self { signal, group, family, savers, waits, told: Vec::new() })
+        Some(Self { signal, group, family, savers, daemons, waits, told: Vec::new() })
     }
 
     /// Whether work is still being saved. If not, it signals the rest of the rank.
@@ -93,7 +97,8 @@ impl Saving {
         if self.savers.is_empty() {
             let now = Family::of(self.group, self.signal);
             let is_new = |it: &&Process| now.0.iter().all(|other| other.pid != it.pid);
-            let left = now.0.iter().chain(self.family.0.iter().filter(is_new).filter(|it| it.lives()));
+            let left =
+                now.0.iter().chain(self.family.0.iter().chain(&self.daemons).filter(is_new).filter(|it| it.lives()));
             end(left.filter(|it| !self.told.contains(&it.pid)), self.signal);
             return false;
         }

@@ -17,6 +17,7 @@ tests![
     a_script_saves_although_it_waits_for_a_program,
     what_saves_its_work_keeps_the_processes_that_it_needs,
     what_a_rank_started_may_save_its_work_after_the_rank_died_of_the_signal,
+    a_daemon_gets_the_signal_and_so_does_a_process_whose_name_is_no_text,
     what_a_script_printed_last_is_passed_on_after_its_end,
     what_outlives_a_command_is_killed_and_named,
     work_that_a_shutdown_cut_off_is_no_success,
@@ -185,6 +186,26 @@ async fn what_saves_its_work_keeps_the_processes_that_it_needs() {
     assert_eq!(site.log(279, 0), "up\nsaved\n");
     assert_eq!(exits[0].exit.as_ref().unwrap().signal, 15);
     assert!(began.elapsed() < Duration::from_secs(15), "it waited for the whole grace");
+}
+
+async fn a_daemon_gets_the_signal_and_so_does_a_process_whose_name_is_no_text() {
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1");
+    site.start(&leader.addr);
+    let saver = "trap \"echo saved; exit 0\" TERM; echo up; while :; do sleep 0.02; done";
+    let scripts = [
+        (286, format!("setsid -f sh -c '{saver}'; sleep 60")),
+        (287, format!("trap 'exit 0' TERM; setsid -f sh -c '{saver}'; sleep 60")),
+        (288, format!("setsid sh -c 'printf \"Donn\\351es\" >/proc/$$/comm; {saver}' & wait")),
+    ];
+    for (token, script) in scripts {
+        let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
+        leader.grant("n1", asked, &["sh", "-c", &script]);
+        site.until_log(token, 0, |log| log.contains("up")).await;
+        leader.change("n1", |leases| leases.iter_mut().for_each(|lease| lease.stop = "CANCELLED".into()));
+        leader.exits(token).await;
+        assert!(site.log(token, 0).contains("saved\n"), "{token}: {}", site.log(token, 0));
+    }
 }
 
 /// `exec > >(tee log)` is how scripts keep a copy of their output, and bash does not wait for the `tee`.

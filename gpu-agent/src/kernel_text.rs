@@ -1,0 +1,21 @@
+//! Reads what the kernel tells as text. The names of processes, mounts and groups in it are any bytes: a name may be in
+//! Latin-1, or cut within a letter. One such name must not hide the rest of the file.
+
+use std::path::Path;
+use std::{fs, io};
+
+/// Bytes that are no UTF-8 become U+FFFD.
+pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
+    let bytes = fs::read(path)?;
+    Ok(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_name_in_latin_1_hides_no_other_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, b"/mnt/Donn\xe9es\n/sys/fs/cgroup\n").unwrap();
+        assert_eq!(super::read(&file).unwrap(), "/mnt/Donn\u{fffd}es\n/sys/fs/cgroup\n");
+    }
+}
