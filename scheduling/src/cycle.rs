@@ -85,7 +85,7 @@ pub(crate) struct Cycle<'a> {
     pub allowances: Allowances,
     /// By tenant, the job for which room is kept within its guarantee; `None` = its first job that had no room gets none.
     pub firsts: BTreeMap<TenantId, Option<First>>,
-    /// By tenant, the same for the last job for which others are making room.
+    /// By tenant, the same for the last job for which others are making room, or that is on its way back to the queue.
     pub claimants: BTreeMap<TenantId, First>,
     /// Machines that idle for a job which this cycle has not come to yet.
     pub idling: Option<(JobId, VecDeque<NodeId>)>,

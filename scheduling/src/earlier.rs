@@ -154,7 +154,10 @@ impl<'a> Earlier<'a> {
             () if job.spec.limit_ms == 0 && memory.is_told(id) => {
                 "its start is planned, and this job has no time limit"
             }
-            () if is_under_way(job) => "an array that has begun takes turns with other jobs",
+            () if is_under_way(job) => {
+                let why = "an array that has begun takes turns with other jobs";
+                return Some(format!("job {id}, submitted later, goes first whenever it has room: {why}"));
+            }
             () if has_fewer(state, first, job) => "its user has fewer jobs running",
             () => "it has waited longer for the time that it is likely to take",
         };

@@ -52,8 +52,7 @@ impl<'a> Waiting<'a> {
             return None;
         }
         let Some((tenant, gpu_type, most)) = self.guarantees().find(|guarantee| self.is_within(*guarantee)) else {
-            let ends_none = self.look.start.as_ref().is_none_or(|start| start.victims.is_empty());
-            return self.exceeds().filter(|_| reason.ends_with_time() && ends_none);
+            return self.exceeds().filter(|_| reason.ends_with_time());
         };
         let (uses, gpu_type) = (tenant.used.of_type(gpu_type), self.state.gpu_type_name(gpu_type));
         let why = self.obstacle(reason, reprieve);
@@ -85,8 +84,9 @@ impl<'a> Waiting<'a> {
         let later =
             later.map_or_else(String::new, |jobs| format!("; it would be within that without {jobs}, submitted later"));
         let (name, gpu_type) = (&tenant.name, state.gpu_type_name(gpu_type));
+        let yet = if self.look.start.as_ref().is_some_and(|start| !start.victims.is_empty()) { " yet" } else { "" };
         others_run
-            .then(|| format!("no job ends for it: {name} would use {asks} of {most} guaranteed {gpu_type}{later}"))
+            .then(|| format!("no job ends for it{yet}: {name} would use {asks} of {most} guaranteed {gpu_type}{later}"))
     }
 
     /// The running jobs of its tenant that were submitted after it, the youngest first, that have so many GPUs together.

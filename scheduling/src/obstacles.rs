@@ -43,7 +43,9 @@ impl Waiting<'_> {
     /// Names the jobs that its planned start counts on ending.
     pub fn ends_then(&self) -> Option<String> {
         let victims = self.jobs_of(self.look.start.as_ref()?.victims.iter().copied())?;
-        Some(format!("{victims} will make room for it once its holders have ended, or others that lose less work then"))
+        Some(format!(
+            "{victims} will make room for it once the other jobs in its way have ended; if others then lose less work, these will"
+        ))
     }
 
     /// Says why its priority ends no job for an urgent one, if no preemptible job may be ended.

@@ -45,7 +45,7 @@ impl Waiting<'_> {
         found.sort_by_key(|(end_ms, id, ..)| (*end_ms, *id));
         let borrowed = Borrowed::without(state, &BTreeSet::new());
         let named = found.iter().take(NAMED).map(|(_, id, token, first)| {
-            format!("job {}, submitted later, went first: {}", self.id_of(*id), self.ground(*token, first, &borrowed))
+            format!("job {}, submitted later, went first{}", self.id_of(*id), self.ground(*token, first, &borrowed))
         });
         let more = (found.len() > NAMED).then(|| format!("so did {} more", found.len() - NAMED));
         named.chain(more).collect()
@@ -73,26 +73,27 @@ impl Waiting<'_> {
         is_usable && !ends_sooner(&token) && !fits(&ends_sooner) && fits(&|token| ends_sooner(token) || is_later(token))
     }
 
-    /// Why the job of this lease could go first, as far as the state still tells.
+    /// Why the job of this lease could go first, as the end of a sentence. The planner keeps no record of that: but for what the jobs
+    /// asked for, it is concluded from the present state.
     fn ground(&self, token: Token, first: &Job, borrowed: &Borrowed) -> String {
         let (state, job) = (self.state, self.job);
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair && !is_within(state, job));
         if let Some(tenant) = guarantor {
-            return format!("{tenant} is within its guarantee");
+            return format!(", probably since {tenant} is within its guarantee");
         }
         let tenants = state.tenants.get(&first.tenant).zip(state.tenants.get(&job.tenant));
         let is_smaller = first.spec.shape.gpus() < self.shape.gpus();
         let why = match tenants.filter(|_| is_fair && first.tenant != job.tenant) {
             Some((theirs, own)) if uses_less_now(state, theirs, own) => "tenants take turns",
-            None if first.spec.priority > job.spec.priority => "its priority is higher",
-            None if first.spec.nice() < job.spec.nice() => "its --nice is lower",
+            None if first.spec.priority > job.spec.priority => return ": its priority is higher".to_owned(),
+            None if first.spec.nice() < job.spec.nice() => return ": its --nice is lower".to_owned(),
             _ if is_smaller => "it asks for less, and found room that was not kept for this job",
             Some(_) => "its tenant had the turn then, or was within its guarantee",
             None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
             None if is_fair => "it had waited longer for its likely run time, or its user had fewer jobs running then",
             None => "it found room that was not kept for this job",
         };
-        why.to_owned()
+        format!(", probably since {why}")
     }
 }

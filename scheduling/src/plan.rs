@@ -40,7 +40,7 @@ use crate::cuts::Shelf;
 pub use crate::cycle::Limits;
 use crate::cycle::{Ask, Cycle, Inside, Pool};
 use crate::earliest::{Start, earliest};
-use crate::holding::{ENDLESS_MS, runs_on};
+use crate::holding::{ENDLESS_MS, lease_end_ms, runs_on};
 pub use crate::line::Memory;
 use crate::line::has_endless_below;
 use crate::order::{Known, Order, waiting_task};
@@ -261,7 +261,7 @@ impl<'a> Cycle<'a> {
     pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<First> {
         let state = self.machines.state;
         let job_of = |first: &First| state.jobs.get(&first.job).map(|first| &first.value);
-        // Claims are served before the order is known. An urgent job does not wait for the grace of another one's victims.
+        // These are found before the order is known. An urgent job does not wait for the grace of another one's victims.
         let stands_before = |first: &&First| {
             !state.preempts_by_class(job) && job_of(first).is_some_and(|first| first.spec.priority >= job.spec.priority)
         };
@@ -361,7 +361,9 @@ impl<'a> Cycle<'a> {
                     let first = shape
                         .filter(|_| gpus > 0)
                         .and_then(|shape| First::clearing(state, (task.job, job, &shape), before));
-                    self.claimants.extend(first.map(|first| (tenant, first)));
+                    let end_ms = |token: &Token| lease_end_ms(state, &state.leases.get(token)?.value);
+                    let start_ms = claim.victims.iter().filter_map(end_ms).max().or(Some(state.meta.clock_ms));
+                    self.claimants.extend(first.map(|first| (tenant, First { start_ms, ..first })));
                     self.promised.add(state, tenant, &claim.parts);
                     let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
                     self.licenses.keep(&self.machines, (task.job, spec), (start_ms, false));

@@ -56,6 +56,16 @@ impl First {
         Some(Self { job: task.job, within_ms, start_ms: start.and_then(PlannedStart::known_start_ms), spare })
     }
 
+    /// For a job that is back in the queue at this time, and is within the guarantee once it holds no more.
+    pub(crate) fn returning(
+        state: &State,
+        (id, job, shape): (JobId, &Job, &Shape),
+        (back_ms, holds): (u64, &Amounts),
+        coming: &BTreeMap<TenantId, Amounts>,
+    ) -> Option<Self> {
+        Some(Self { job: id, within_ms: back_ms, start_ms: None, spare: spare(state, (job, shape), coming, holds)? })
+    }
+
     /// For a job that is within it and ends others, now or in this plan. Placements are applied first, and must leave it that right.
     pub(crate) fn clearing(
         state: &State,

@@ -1,7 +1,8 @@
 //! Room for a task whose attempt ended by the fault of a machine. It is back in the queue only once its last rank has gone and
 //! its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours behind them. So
-//! these are kept until it is back; then the order decides.
+//! these are kept until it is back, and so is its room within its tenant's guarantee; then the order decides.
 
+use statemachine::account::Amounts;
 use statemachine::command::PlacePart;
 use statemachine::record::{Job, Part, PartState};
 use statemachine::state::TimerKind;
@@ -10,6 +11,7 @@ use statemachine::{NodeId, State, TaskKey};
 use crate::cycle::Cycle;
 use crate::holding::{Held, lease_end_ms};
 use crate::outcome::PlannedStart;
+use crate::precedence::First;
 use crate::preempt::types_of;
 
 /// Room is kept for a task that is back within this time, in ms.
@@ -29,6 +31,8 @@ struct Returning<'a> {
     nodes: Vec<NodeId>,
     /// What it still holds on others.
     held: Vec<PlacePart>,
+    /// What its tenant still counts for it.
+    counts: Amounts,
 }
 
 fn returning<'a>(state: &'a State, held: &Held) -> Vec<Returning<'a>> {
@@ -38,17 +42,18 @@ fn returning<'a>(state: &'a State, held: &Held) -> Vec<Returning<'a>> {
         let (left, held): (Vec<&Part>, Vec<&Part>) =
             lease.parts.iter().partition(|part| part.state == PartState::Released);
         let back_ms = lease_end_ms(state, lease).filter(|end_ms| *end_ms <= now_ms.saturating_add(BACK_WITHIN_MS))?;
-        Some((lease.task, back_ms, left.iter().map(|part| part.node).collect(), held.into_iter().map(again).collect()))
+        let (nodes, held) = (left.iter().map(|part| part.node).collect(), held.into_iter().map(again).collect());
+        Some((lease.task, back_ms, nodes, held, lease.amounts.clone()))
     });
     let soon = state.index.timers.iter().take_while(|timer| timer.due_ms <= now_ms.saturating_add(BACKOFF_MS));
     let backing_off = soon.take(TIMERS).filter_map(|timer| {
         let TimerKind::Retry(task) = timer.what else { return None };
         let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
-        Some((task, timer.due_ms, last.nodes.clone(), Vec::new()))
+        Some((task, timer.due_ms, last.nodes.clone(), Vec::new(), Amounts::default()))
     });
-    let of = |(task, back_ms, nodes, held): (TaskKey, u64, Vec<NodeId>, Vec<PlacePart>)| {
+    let of = |(task, back_ms, nodes, held, counts): (TaskKey, u64, Vec<NodeId>, Vec<PlacePart>, Amounts)| {
         let job = state.jobs.get(&task.job).map(|job| &job.value).filter(|job| !state.is_barred(job))?;
-        Some(Returning { task, job, back_ms: back_ms.max(now_ms.saturating_add(1)), nodes, held })
+        Some(Returning { task, job, back_ms: back_ms.max(now_ms.saturating_add(1)), nodes, held, counts })
     };
     draining.chain(backing_off).filter_map(of).collect()
 }
@@ -62,11 +67,17 @@ fn again(part: &Part) -> PlacePart {
 impl Cycle<'_> {
     /// Keeps a part for each such task on the machines that it has left, where these have room for one.
     pub(crate) fn keep_for_returning(&mut self) {
-        for Returning { task, job, back_ms, nodes, held } in returning(self.machines.state, &self.cache.held) {
+        for Returning { task, job, back_ms, nodes, held, counts } in returning(self.machines.state, &self.cache.held) {
             self.plan.has_returning = true;
             self.steps += nodes.len() as u64;
             self.machines.look_for(&job.spec);
             let shape = self.shape_of(&job.spec);
+            let (of_job, coming) = ((task.job, job, shape), self.promised.by_tenant());
+            let first = First::returning(self.machines.state, of_job, (back_ms, &counts), coming);
+            if let Some(first) = first.filter(|_| shape.gpus() > 1) {
+                self.plan.firsts.push(first.job);
+                self.claimants.entry(job.tenant).or_insert(first);
+            }
             let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| back_ms.saturating_add(length));
             let (types, bar) = (types_of(&self.cache.fleet, shape), self.machines.bar(until_ms));
             let part = |id: NodeId| {

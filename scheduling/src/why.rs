@@ -417,7 +417,8 @@ fn assumptions(
             assumes.push(format!("{count} jobs before it start first, and use a tenth to all of their time limits"));
         }
     }
-    let endless = holders.iter().filter(|holder| holder.ends_ms.is_none() && !holder.waits).count();
+    let endless = holders.iter().filter(|holder| holder.ends_ms.is_none() && !holder.waits);
+    let endless = endless.map(|holder| holder.job).collect::<BTreeSet<_>>().len();
     if endless > 0 && look.start.as_ref().is_some_and(|start| start.known_start_ms().is_none()) {
         assumes.push(format!(
             "no latest start can be told: {endless} of its holders have no time limit, or should have ended"

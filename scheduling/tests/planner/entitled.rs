@@ -233,6 +233,10 @@ fn nor_behind_a_short_job_of_its_tenant_in_the_gap() {
     assert!(groups.runs(short) && matches!(told, Start::At(_)));
     assert_eq!(groups.why(gang).latest, told);
     groups.tells(gang, &format!("job {borrower} will make room for it"));
+    groups.tells(
+        gang,
+        &format!("17 of 16 guaranteed h100; it would be within that without job {short}, submitted later"),
+    );
     groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
     let notebook = groups.site.submit_limited("speech", gpus(1), 0, &["h100"], 0);
     for ends in [short, holder] {
@@ -266,6 +270,22 @@ fn a_gang_stays_within_the_guarantee_while_its_machine_reboots() {
     groups.site.unheard.clear();
     groups.settle();
     assert!(groups.runs(gang));
+}
+
+#[test]
+fn and_on_its_way_back_to_the_queue() {
+    let mut groups = Groups::equal();
+    let [gang, ..] = ["nlp", "vision", "speech"].map(|tenant| groups.submit(tenant, whole(2), 480));
+    let (token, notebook) = (groups.lease(gang).unwrap(), groups.submit("nlp", gpus(1), 0));
+    groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+    groups.site.lose(token);
+    groups.site.join("late", MachineModel { gpu_type: "h100", ..mock_v100() });
+    assert_eq!(groups.cycle().places, [], "while its other machine lets it go");
+    groups.site.drain(token);
+    assert_eq!(groups.cycle().places, [], "in its backoff");
+    groups.site.wait_ms(MINUTE);
+    groups.settle();
+    assert!(!groups.runs(notebook));
 }
 
 #[test]
@@ -336,7 +356,10 @@ fn a_job_that_made_room_is_told_of_later_ones_that_go_first() {
     let gang = groups.submit("nlp", whole(5), 60);
     groups.submit("vision", whole(2), 5);
     let later = groups.submit("speech", whole(2), 480);
-    groups.tells(gang, &format!("job {later}, submitted later, went first: speech is within its guarantee"));
+    groups.tells(
+        gang,
+        &format!("job {later}, submitted later, went first, probably since speech is within its guarantee"),
+    );
 }
 
 #[test]
@@ -401,7 +424,10 @@ fn the_later_job_that_took_a_kept_machine_is_named() {
     groups.submit("nlp", gpus(8), 0);
     let gang = groups.submit("vision", whole(5), 5);
     let notebook = groups.submit("speech", gpus(1), 0);
-    groups.tells(gang, &format!("job {notebook}, submitted later, went first: speech is within its guarantee"));
+    groups.tells(
+        gang,
+        &format!("job {notebook}, submitted later, went first, probably since speech is within its guarantee"),
+    );
 }
 
 #[test]

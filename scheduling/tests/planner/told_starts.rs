@@ -125,7 +125,7 @@ fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
     assert!(site.placed(&plan, notebook).is_some());
     site.grant(&plan);
     let answer = told(&site, whole, &plan.memory(&site.state));
-    let line = format!("job {notebook}, submitted later, went first: tenants take turns");
+    let line = format!("job {notebook}, submitted later, went first, probably since tenants take turns");
     assert_eq!(answer.latest, Start::Unknown);
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
 }
@@ -182,7 +182,7 @@ fn a_short_job_that_moved_a_start_is_named_once_it_runs() {
     site.grant(&plan);
     let answer = told(&site, whole, &plan.memory(&site.state));
     let why = "it asks for less, and found room that was not kept for this job";
-    let line = format!("job {quick}, submitted later, went first: {why}");
+    let line = format!("job {quick}, submitted later, went first, probably since {why}");
     assert!(answer.latest > before && answer.latest != Start::Unknown);
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
 }
