@@ -323,8 +323,13 @@ impl RaftNetworkV2<TypeConfig> for Link {
 /// The snapshot's files that the follower lacks; `None`: all, as far as it can tell.
 async fn missing_files(client: &mut Client, files: &SnapshotFiles) -> Option<Vec<String>> {
     let request = MissingFilesRequest { manifest: files.manifest_bytes().into() };
-    // The first release does not have this call.
-    within(READ_INDEX, client.missing_files(request)).await.ok().map(|reply| reply.into_inner().names)
+    // The first call may find the connection to a follower that has restarted since. The first release does not have this call.
+    for _ in 0..2 {
+        if let Ok(reply) = within(READ_INDEX, client.missing_files(request.clone())).await {
+            return Some(reply.into_inner().names);
+        }
+    }
+    None
 }
 
 fn streaming(err: RPCError<TypeConfig>) -> StreamingError<TypeConfig> {
