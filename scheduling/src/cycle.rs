@@ -16,7 +16,7 @@ use crate::machines::Machines;
 use crate::order::{Coming, Position, waiting_task};
 use crate::outcome::{PLACES_PER_COMMAND, Plan};
 use crate::owed::Owed;
-use crate::precedence::First;
+use crate::precedence::Firsts;
 use crate::preempt::Open;
 use crate::prospects::Prospects;
 use crate::quota::Planned;
@@ -83,10 +83,7 @@ pub(crate) struct Cycle<'a> {
     pub promised: Planned,
     /// What the planned starts need of the tenants' limits.
     pub allowances: Allowances,
-    /// By tenant, the job for which room is kept within its guarantee; `None` = its first job that had no room gets none.
-    pub firsts: BTreeMap<TenantId, Option<First>>,
-    /// By tenant, the same for the last job for which others are making room, or that is on its way back to the queue.
-    pub claimants: BTreeMap<TenantId, First>,
+    pub firsts: Firsts,
     /// Machines that idle for a job which this cycle has not come to yet.
     pub idling: Option<(JobId, VecDeque<NodeId>)>,
     /// Of the last cycle.
@@ -209,8 +206,7 @@ impl<'a> Cycle<'a> {
             planned: Planned::default(),
             promised: Planned::default(),
             allowances: Allowances::default(),
-            firsts: BTreeMap::new(),
-            claimants: BTreeMap::new(),
+            firsts: Firsts::default(),
             idling: limits.memory.idling.clone().filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
             memory: limits.memory.clone(),
             licenses: Licenses::default(),

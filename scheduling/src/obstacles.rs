@@ -7,7 +7,7 @@ use statemachine::fit::{self, NoFit};
 use statemachine::people::few;
 use statemachine::preemption::{Protection, Rights};
 use statemachine::record::{Alloc, Job, Node};
-use statemachine::{JobId, NodeId, Token};
+use statemachine::{JobId, NodeId, State, Token};
 
 use crate::entitled::Waiting;
 use crate::preempt::asks;
@@ -78,19 +78,19 @@ impl Waiting<'_> {
         })
     }
 
-    /// A task of an array also as `ares queue` shows it.
-    pub fn id_of(&self, job: JobId) -> String {
-        match self.state.jobs.get(&job).and_then(|job| job.value.element()) {
-            Some(task) => format!("{job} ({}_{})", task.array, task.index),
-            None => job.to_string(),
-        }
-    }
-
     /// "job 7", "jobs 7, 9 (3_1)"; `None` if there is none.
     pub fn jobs_of(&self, leases: impl Iterator<Item = Token>) -> Option<String> {
         let ids: Vec<String> =
-            leases.filter_map(|token| Some(self.id_of(self.state.leases.get(&token)?.value.task.job))).collect();
+            leases.filter_map(|token| Some(id_of(self.state, self.state.leases.get(&token)?.value.task.job))).collect();
         let word = if ids.len() == 1 { "job" } else { "jobs" };
         (!ids.is_empty()).then(|| format!("{word} {}", few(ids.iter().map(String::as_str))))
+    }
+}
+
+/// A task of an array also as `ares queue` shows it.
+pub(crate) fn id_of(state: &State, job: JobId) -> String {
+    match state.jobs.get(&job).and_then(|job| job.value.element()) {
+        Some(task) => format!("{job} ({}_{})", task.array, task.index),
+        None => job.to_string(),
     }
 }

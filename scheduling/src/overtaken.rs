@@ -14,6 +14,7 @@ use crate::earlier::is_within;
 use crate::entitled::Waiting;
 use crate::holding::{ENDLESS_MS, told_end_ms};
 use crate::line::has_fewer;
+use crate::obstacles::id_of;
 use crate::order::uses_less_now;
 
 /// Most jobs that are named.
@@ -45,7 +46,7 @@ impl Waiting<'_> {
         found.sort_by_key(|(end_ms, id, ..)| (*end_ms, *id));
         let borrowed = Borrowed::without(state, &BTreeSet::new());
         let named = found.iter().take(NAMED).map(|(_, id, token, first)| {
-            format!("job {}, submitted later, went first{}", self.id_of(*id), self.ground(*token, first, &borrowed))
+            format!("job {}, submitted later, went first{}", id_of(state, *id), self.ground(*token, first, &borrowed))
         });
         let more = (found.len() > NAMED).then(|| format!("so did {} more", found.len() - NAMED));
         named.chain(more).collect()
@@ -80,7 +81,7 @@ impl Waiting<'_> {
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair && !is_within(state, job));
         if let Some(tenant) = guarantor {
-            return format!(", probably since {tenant} is within its guarantee");
+            return format!(", probably since it started within the guarantee of {tenant}");
         }
         let tenants = state.tenants.get(&first.tenant).zip(state.tenants.get(&job.tenant));
         let is_smaller = first.spec.shape.gpus() < self.shape.gpus();

@@ -32,7 +32,7 @@ use statemachine::selector::Selector;
 use statemachine::settings::OrderBy;
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::state::QueueKey;
-use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, Token};
+use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use crate::bottleneck::bottleneck;
 pub use crate::cache::Cache;
@@ -46,7 +46,7 @@ use crate::line::has_endless_below;
 use crate::order::{Known, Order, waiting_task};
 pub use crate::outcome::{Plan, PlannedStart};
 use crate::owed::{Owed, is_owed};
-use crate::precedence::{self, First};
+use crate::precedence::{self, First, Kept};
 use crate::preempt::{self, Before, Open};
 use crate::reason::{Reason, is_never};
 use crate::seats::{Seats, is_seatless_still};
@@ -89,6 +89,7 @@ impl<'a> Cycle<'a> {
         };
         let known = Known { capacity, could_run: &mut could_run, memory: limits.memory.clone() };
         let mut order = Order::knowing(state, from.clone(), known);
+        self.keep_for_returned();
         self.serve_claims(&mut order);
         self.keep_for_returning();
         // First the tasks for which an earlier cycle planned a start: those behind must not delay them.
@@ -199,10 +200,7 @@ impl<'a> Cycle<'a> {
                 self.coming.add(state, tenant, &place.parts);
                 self.allowances.add(state, tenant, &takes, until_ms);
                 self.licenses.take(&self.machines, spec);
-                let firsts = self.firsts.get_mut(&tenant).into_iter().flatten().chain(self.claimants.get_mut(&tenant));
-                for first in firsts.filter(|first| until_ms > first.within_ms) {
-                    first.spare = first.spare.saturating_sub(takes.gpus.values().sum());
-                }
+                self.firsts.take(tenant, takes.gpus.values().sum(), until_ms);
                 for part in &place.parts {
                     self.machines.take(part, end, tenant);
                 }
@@ -240,37 +238,43 @@ impl<'a> Cycle<'a> {
             self.plan_start(task, job, shape);
         }
         // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
-        if shape.gpus() < 2 || self.machines.hasty || job.array().is_some() || self.firsts.contains_key(&job.tenant) {
+        if shape.gpus() < 2 || self.machines.hasty || job.array().is_some() || !self.firsts.is_first(job.tenant) {
             return;
         }
         let start = self.plan.planned_starts.get(before);
         let may = start.is_none() && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
         let within = may.then(|| precedence::within(state, job, shape, &mut self.steps)).flatten();
         let within = within.filter(|(at_ms, _)| *at_ms < state.meta.clock_ms.saturating_add(AHEAD_MS));
-        let (seen, planned) = ((state, self.machines.unheard), self.planned.by_tenant());
-        let staying = || First::staying(seen, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
+        let planned = self.planned.by_tenant();
+        let staying = || First::staying(state, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
         // What this plan has started for the tenant may hold the spare GPUs.
         let started: u32 = planned.get(&job.tenant).map_or(0, |takes| takes.gpus.values().sum());
         let beyond = |(at_ms, spare): (u64, u32)| First::beyond(task.job, (at_ms, spare.saturating_sub(started)));
-        let first = within.map(beyond).or_else(staying);
-        self.plan.firsts.extend(first.map(|first| first.job));
-        self.firsts.insert(job.tenant, first);
+        if let Some(first) = within.map(beyond).or_else(staying) {
+            self.keep_within(job.tenant, Kept::InOrder, first);
+        }
+    }
+
+    /// Keeps room within the tenant's guarantee.
+    pub(crate) fn keep_within(&mut self, tenant: TenantId, kept: Kept, first: First) {
+        self.plan.firsts.push(first.job);
+        self.firsts.keep(tenant, kept, first);
     }
 
     /// The job of its tenant that this one would keep from being within the guarantee.
     pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<First> {
         let state = self.machines.state;
         let job_of = |first: &First| state.jobs.get(&first.job).map(|first| &first.value);
-        // These are found before the order is known. An urgent job does not wait for the grace of another one's victims.
-        let stands_before = |first: &&First| {
+        // An urgent job does not wait for the grace of another one's victims.
+        let stands_before = |first: &First| {
             !state.preempts_by_class(job) && job_of(first).is_some_and(|first| first.spec.priority >= job.spec.priority)
         };
-        let claimant = self.claimants.get(&job.tenant).filter(stands_before);
-        let is_kept_from = |first: &&First| {
+        let is_kept_from = |first: &First| {
             let is_itself = || job_of(first).is_some_and(|first| first.seq == job.seq);
             shape.gpus() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
         };
-        self.firsts.get(&job.tenant).into_iter().flatten().chain(claimant).find(is_kept_from).copied()
+        let before = self.firsts.of(job.tenant).filter(|(kept, first)| kept.is_by_order() || stands_before(first));
+        before.map(|(_, first)| first).find(is_kept_from)
     }
 
     /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
@@ -363,7 +367,9 @@ impl<'a> Cycle<'a> {
                         .and_then(|shape| First::clearing(state, (task.job, job, &shape), before));
                     let end_ms = |token: &Token| lease_end_ms(state, &state.leases.get(token)?.value);
                     let start_ms = claim.victims.iter().filter_map(end_ms).max().or(Some(state.meta.clock_ms));
-                    self.claimants.extend(first.map(|first| (tenant, First { start_ms, ..first })));
+                    if let Some(first) = first {
+                        self.firsts.keep(tenant, Kept::Claimed, First { start_ms, ..first });
+                    }
                     self.promised.add(state, tenant, &claim.parts);
                     let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
                     self.licenses.keep(&self.machines, (task.job, spec), (start_ms, false));
@@ -416,8 +422,7 @@ impl<'a> Cycle<'a> {
             return None;
         };
         if let Some(first) = First::clearing(state, (task.job, job, shape), self.coming.by_tenant()) {
-            self.plan.firsts.push(first.job);
-            self.firsts.insert(tenant, Some(first));
+            self.keep_within(tenant, Kept::Clearing, first);
         }
         self.victims.extend(&made.victims);
         self.promised.add(state, tenant, &made.parts);

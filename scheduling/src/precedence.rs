@@ -6,11 +6,12 @@
 //! So does a job while others make room for it: a later one would be the older attempt, and it would count as borrowing.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use statemachine::account::Amounts;
-use statemachine::record::{Job, Lease, NodeAdmin};
+use statemachine::record::{Job, Lease};
 use statemachine::spec::Shape;
-use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId};
+use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
 use crate::holding::lease_end_ms;
 use crate::order::waiting_tenants;
@@ -19,6 +20,66 @@ use crate::quota::used;
 
 /// How long a machine that failed under a job is expected back, in ms: the time of a slow reboot.
 const REBOOT_MS: u64 = 1_800_000;
+
+/// Why room is kept for a job. A tenant has one such job for each.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kept {
+    /// It is the tenant's first job that found no room.
+    InOrder,
+    /// This plan ends others for it.
+    Clearing,
+    /// Others are ending for it.
+    Claimed,
+    /// It is on its way back to the queue, after the fault of a machine.
+    Returning,
+    /// It is back there.
+    Returned,
+}
+
+impl Kept {
+    /// The others are found before the order is known.
+    pub(crate) fn is_by_order(self) -> bool {
+        self <= Self::Clearing
+    }
+}
+
+/// The jobs for which a cycle keeps room.
+#[derive(Default)]
+pub(crate) struct Firsts {
+    kept: BTreeMap<(TenantId, Kept), First>,
+    /// Tenants of which a job has found no room.
+    passed: BTreeSet<TenantId>,
+}
+
+impl Firsts {
+    /// True for the first call about a tenant.
+    pub(crate) fn is_first(&mut self, tenant: TenantId) -> bool {
+        self.passed.insert(tenant)
+    }
+
+    /// Of two jobs with the same cause the one counts that leaves less.
+    pub(crate) fn keep(&mut self, tenant: TenantId, kept: Kept, first: First) {
+        let known = self.kept.entry((tenant, kept)).or_insert(first);
+        if first.spare < known.spare {
+            *known = first;
+        }
+    }
+
+    pub(crate) fn of(&self, tenant: TenantId) -> impl Iterator<Item = (Kept, First)> {
+        self.kept.range(Self::all_of(tenant)).map(|((_, kept), first)| (*kept, *first))
+    }
+
+    /// Counts a job of the tenant that starts now, and holds its GPUs until this time.
+    pub(crate) fn take(&mut self, tenant: TenantId, gpus: u32, until_ms: u64) {
+        for (_, first) in self.kept.range_mut(Self::all_of(tenant)).filter(|(_, first)| until_ms > first.within_ms) {
+            first.spare = first.spare.saturating_sub(gpus);
+        }
+    }
+
+    fn all_of(tenant: TenantId) -> RangeInclusive<(TenantId, Kept)> {
+        (tenant, Kept::InOrder)..=(tenant, Kept::Returned)
+    }
+}
 
 /// The job for which a tenant's others wait.
 #[derive(Clone, Copy)]
@@ -38,15 +99,15 @@ impl First {
         Self { job, within_ms, start_ms: Some(within_ms), spare }
     }
 
-    /// For a job that is within it, if others are to end for its planned start, or if a machine of its last attempt may be back soon.
+    /// For a job that is within it, if others are to end for its planned start, or if a machine has just failed under it.
     pub(crate) fn staying(
-        (state, unheard): (&State, &BTreeSet<NodeId>),
+        state: &State,
         (task, job, shape): (TaskKey, &Job, &Shape),
         start: Option<&PlannedStart>,
         planned: &BTreeMap<TenantId, Amounts>,
     ) -> Option<Self> {
         let clearing_ms = start.filter(|start| !start.victims.is_empty()).map(|start| start.start_ms);
-        let within_ms = clearing_ms.into_iter().chain(back_ms((state, unheard), task)).min()?;
+        let within_ms = clearing_ms.into_iter().chain(back_ms(state, task)).min()?;
         let mut gone = Amounts::default();
         fillers(state, job)
             .iter()
@@ -124,14 +185,11 @@ fn spare(
     accepted.filter_map(|(of, most)| most.checked_sub(used(*of).saturating_add(shape.gpus()))).max()
 }
 
-/// Until when a machine is expected back that failed under the task's last attempt, and is still away.
-fn back_ms((state, unheard): (&State, &BTreeSet<NodeId>), task: TaskKey) -> Option<u64> {
+/// Until when a machine is expected back that failed under the task's last attempt.
+fn back_ms(state: &State, task: TaskKey) -> Option<u64> {
     let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
-    let is_away = |id: &NodeId| {
-        unheard.contains(id) || state.nodes.get(id).is_some_and(|node| node.value.admin != NodeAdmin::Ready)
-    };
     let left_ms = REBOOT_MS.checked_sub(state.meta.real_ms().saturating_sub(last.ended_ms))?;
-    last.nodes.iter().any(is_away).then(|| state.meta.clock_ms.saturating_add(left_ms))
+    Some(state.meta.clock_ms.saturating_add(left_ms))
 }
 
 /// When the job is within its tenant's guarantee, by the time limits of the tenant's running jobs, and the GPUs that it leaves of

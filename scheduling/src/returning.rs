@@ -1,6 +1,8 @@
 //! Room for a task whose attempt ended by the fault of a machine. It is back in the queue only once its last rank has gone and
 //! its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours behind them. So
-//! these are kept until it is back, and so is its room within its tenant's guarantee; then the order decides.
+//! these are kept until it is back; then the order decides. Its room within its tenant's guarantee is kept for longer.
+
+use std::collections::BTreeMap;
 
 use statemachine::account::Amounts;
 use statemachine::command::PlacePart;
@@ -10,8 +12,9 @@ use statemachine::{NodeId, State, TaskKey};
 
 use crate::cycle::Cycle;
 use crate::holding::{Held, lease_end_ms};
+use crate::order::waiting_task;
 use crate::outcome::PlannedStart;
-use crate::precedence::First;
+use crate::precedence::{First, Kept};
 use crate::preempt::types_of;
 
 /// Room is kept for a task that is back within this time, in ms.
@@ -65,6 +68,22 @@ fn again(part: &Part) -> PlacePart {
 }
 
 impl Cycle<'_> {
+    /// Goes on keeping room within the guarantee for such tasks that are back, whichever job of their tenant is first in the order.
+    pub(crate) fn keep_for_returned(&mut self) {
+        let state = self.machines.state;
+        if self.machines.hasty || self.starts_per_pool == 0 {
+            return;
+        }
+        for task in self.memory.clone().planned.iter().copied().map(TaskKey::only) {
+            let Some((job, Some(_))) = waiting_task(state, task) else { continue };
+            let shape = self.shape_of(&job.spec);
+            let first = First::staying(state, (task, job, shape), None, &BTreeMap::new());
+            if let Some(first) = first.filter(|_| shape.gpus() > 1 && job.array().is_none()) {
+                self.keep_within(job.tenant, Kept::Returned, first);
+            }
+        }
+    }
+
     /// Keeps a part for each such task on the machines that it has left, where these have room for one.
     pub(crate) fn keep_for_returning(&mut self) {
         for Returning { task, job, back_ms, nodes, held, counts } in returning(self.machines.state, &self.cache.held) {
@@ -75,8 +94,7 @@ impl Cycle<'_> {
             let (of_job, coming) = ((task.job, job, shape), self.promised.by_tenant());
             let first = First::returning(self.machines.state, of_job, (back_ms, &counts), coming);
             if let Some(first) = first.filter(|_| shape.gpus() > 1) {
-                self.plan.firsts.push(first.job);
-                self.claimants.entry(job.tenant).or_insert(first);
+                self.keep_within(job.tenant, Kept::Returning, first);
             }
             let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| back_ms.saturating_add(length));
             let (types, bar) = (types_of(&self.cache.fleet, shape), self.machines.bar(until_ms));

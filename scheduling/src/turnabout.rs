@@ -9,6 +9,7 @@ use statemachine::{JobId, NodeId, State, TaskKey};
 
 use crate::cache::Cache;
 use crate::earlier::Earlier;
+use crate::obstacles::id_of;
 use crate::order::waiting_tenants;
 use crate::outlook::{Known, Look, STEPS, Start};
 use crate::reason::span;
@@ -27,7 +28,7 @@ pub(crate) fn turnabout(
     if state.meta.settings.planning.order == OrderBy::Fifo || waiting_tenants(state).nth(1).is_none() {
         return None;
     }
-    let then = without(state, holders);
+    let (then, last) = (without(state, holders), id_of(state, last));
     let other = Look::at(&then, cache, known, task, (STEPS, false));
     let by_then = Earlier::of(&then, (task, job), &other);
     if other.start() < look.start() {

@@ -167,7 +167,7 @@ pub fn why_after(
         assumes.extend(earlier.other_tenant(state, &memory, job));
         assumes.extend(earlier.after_turn(state, (task, job)));
         assumes.extend(earlier.overtaking(state, &memory, (task, job)));
-        let last = last_to_end(&holders).filter(|_| !is_outranked);
+        let last = last_to_end(state, &look, &holders).filter(|_| !is_outranked);
         assumes.extend(waiting.overtaken_by(last));
         let last = last.filter(|_| reprieve.is_none());
         let turn =
@@ -363,9 +363,11 @@ fn ahead(state: &State, look: &Look, reason: &Reason, nodes: &[NodeId]) -> Optio
     })
 }
 
-/// Of the running jobs the one that ends last.
-fn last_to_end(holders: &[Holder]) -> Option<JobId> {
-    let running = holders.iter().filter(|holder| !holder.waits);
+/// Of the running jobs the one that ends last, without those that will make room.
+fn last_to_end(state: &State, look: &Look, holders: &[Holder]) -> Option<JobId> {
+    let victims = look.start.iter().flat_map(|start| &start.victims).filter_map(|token| state.leases.get(token));
+    let victims: BTreeSet<JobId> = victims.map(|lease| lease.value.task.job).collect();
+    let running = holders.iter().filter(|holder| !holder.waits && !victims.contains(&holder.job));
     running.max_by_key(|holder| (holder.ends_ms.unwrap_or(u64::MAX), Reverse(holder.job))).map(|holder| holder.job)
 }
 
@@ -412,9 +414,13 @@ fn assumptions(
     assumes.push("soonest: all that runs ends now; latest: it uses its whole time limit".to_owned());
     match earlier.count(state, (task, job)) {
         0 => {}
-        1 => assumes.push("1 job before it starts first, and uses a tenth to all of its time limit".to_owned()),
+        1 => {
+            assumes.push("1 job stands before it; if that starts, it uses a tenth to all of its time limit".to_owned())
+        }
         count => {
-            assumes.push(format!("{count} jobs before it start first, and use a tenth to all of their time limits"));
+            assumes.push(format!(
+                "{count} jobs stand before it; those that start use a tenth to all of their time limits"
+            ));
         }
     }
     let endless = holders.iter().filter(|holder| holder.ends_ms.is_none() && !holder.waits);

@@ -174,7 +174,15 @@ fn told(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1:
     // Why the job was sent back to wait.
     let sent_back = last.filter(|last| last.verdict == VerdictKind::Preempted || last.verdict.is_of_machine());
     let sent_back = sent_back.map(|last| {
-        let chosen = last.preemptor.map_or("", |_| "; Ares ends the jobs that lose the least work");
+        let has_guarantees = state.tenants.iter().any(|(_, tenant)| !tenant.policy.guaranteed.is_empty());
+        let chosen = match last.preemptor {
+            Some(_) if has_guarantees => {
+                "; Ares first ends jobs without which their tenants still have their guarantees, even old ones, and of these the \
+                 ones that lose the least work"
+            }
+            Some(_) => "; Ares ends the jobs that lose the least work",
+            None => "",
+        };
         format!("attempt {} was ended: {}{chosen}", last.attempt, last.text)
     });
     let (reason, advice) = match launch {

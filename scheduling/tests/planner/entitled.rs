@@ -289,6 +289,51 @@ fn and_on_its_way_back_to_the_queue() {
 }
 
 #[test]
+fn also_if_a_short_job_of_its_tenant_stands_before_it() {
+    for has_free_room in [false, true] {
+        let mut groups = Groups::equal();
+        let [gang, ..] = ["nlp", "vision"].map(|tenant| groups.submit(tenant, whole(2), 480));
+        (0..4).for_each(|_| _ = groups.submit("speech", gpus(4), 480));
+        (0..4).for_each(|_| _ = groups.submit("vision", gpus(4), 60));
+        let [notebook, short] = [(1, 0), (4, 5)].map(|(count, minutes)| groups.submit("nlp", gpus(count), minutes));
+        groups.site.wait_ms(MINUTE);
+        let token = groups.lease(gang).unwrap();
+        groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
+        groups.site.lose(token);
+        groups.site.drain(token);
+        if !has_free_room {
+            groups.site.wait_ms(MINUTE);
+        }
+        groups.settle();
+        groups.site.wait_ms(MINUTE);
+        groups.settle();
+        assert!(groups.runs(short) && !groups.runs(notebook), "{has_free_room}");
+        groups.site.unheard.clear();
+        groups.settle();
+        groups.site.finish(groups.lease(short).unwrap());
+        groups.settle();
+        assert!(groups.runs(gang), "{has_free_room}");
+    }
+}
+
+#[test]
+fn a_later_job_that_moved_the_start_is_named_beside_one_that_will_make_room() {
+    let mut groups = Groups::new(2, [16; 3]);
+    let holder = groups.submit("nlp", gpus(8), 60);
+    groups.site.tenant(SetTenant { name: "guests".into(), ..SetTenant::default() });
+    let borrower = groups.submit("guests", gpus(8), 0);
+    let gang = groups.site.submit_limited("vision", whole(2), 0, &[], 120 * MINUTE);
+    groups.site.state.meta.settings.planning.preemptions = 0;
+    let later = groups.site.submit_limited("nlp", gpus(8), 0, &[], 480 * MINUTE);
+    groups.site.finish(groups.lease(holder).unwrap());
+    groups.settle();
+    groups.site.state.meta.settings.planning.preemptions = 3;
+    assert!(groups.runs(later));
+    groups.tells(gang, &format!("job {borrower} will make room for it"));
+    groups.tells(gang, &format!("job {later}, submitted later, went first"));
+}
+
+#[test]
 fn if_that_takes_too_long_it_is_told_of_the_job_that_took_its_room() {
     let (mut groups, gang, notebook) = with_a_machine_away();
     groups.site.wait_ms(31 * MINUTE);
@@ -358,7 +403,7 @@ fn a_job_that_made_room_is_told_of_later_ones_that_go_first() {
     let later = groups.submit("speech", whole(2), 480);
     groups.tells(
         gang,
-        &format!("job {later}, submitted later, went first, probably since speech is within its guarantee"),
+        &format!("job {later}, submitted later, went first, probably since it started within the guarantee of speech"),
     );
 }
 
@@ -426,7 +471,9 @@ fn the_later_job_that_took_a_kept_machine_is_named() {
     let notebook = groups.submit("speech", gpus(1), 0);
     groups.tells(
         gang,
-        &format!("job {notebook}, submitted later, went first, probably since speech is within its guarantee"),
+        &format!(
+            "job {notebook}, submitted later, went first, probably since it started within the guarantee of speech"
+        ),
     );
 }
 

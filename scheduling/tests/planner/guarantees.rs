@@ -81,7 +81,8 @@ fn a_job_that_went_first_by_a_guarantee_is_told_with_that() {
     let notebook = site.submit_for("v", gpus(1), 0, &[]);
     assert_eq!(site.start().len(), 1);
     let told = site.told(whole);
-    let line = format!("job {notebook}, submitted later, went first, probably since v is within its guarantee");
+    let line =
+        format!("job {notebook}, submitted later, went first, probably since it started within the guarantee of v");
     assert!(told.contains(&line), "{told:?}");
 }
 

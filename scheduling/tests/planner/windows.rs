@@ -223,7 +223,7 @@ fn a_job_in_a_reservation_is_not_blamed_for_a_wait_for_another_machine() {
     assert!(told.iter().all(|line| !line.contains("first")), "{told:?}");
     site.submit_on("n1", gpus(4), MINUTE);
     let told = site.told(job);
-    assert!(told.iter().any(|line| line.starts_with("1 job before it starts first")), "{told:?}");
+    assert!(told.iter().any(|line| line.starts_with("1 job stands before it")), "{told:?}");
     assert!(told.iter().any(|line| line.starts_with("tenant default goes first")), "{told:?}");
 }
 
