@@ -119,7 +119,7 @@ fn replica(options: &Options, number: u64) -> Tally {
     while start.elapsed() < Duration::from_secs(options.seconds) {
         if let Ok((persisted, ms)) = done.try_recv() {
             writing = false;
-            state.forget_archived(&persisted);
+            state.cut_written(&persisted);
             tally.count(&persisted, ms);
         }
         let uncut = state.uncut();
@@ -135,7 +135,6 @@ fn replica(options: &Options, number: u64) -> Tally {
         }
         entry(&mut state, options);
         tally.jobs += ENTRY;
-        state.digest_some(2_000);
         if state.meta.applied.index.is_multiple_of(1_024) {
             let begin = Instant::now();
             state.digest();

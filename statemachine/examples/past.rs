@@ -46,7 +46,7 @@ fn main() {
     let write = |past: &mut Past| {
         past.state.digest();
         let persisted = image.write(past.state.cut()).expect("a working disk");
-        past.state.forget_archived(&persisted);
+        past.state.cut_written(&persisted);
     };
     let Reply::Registered { node, epoch } = past.one(Command::RegisterNode(Box::new(machine()))) else {
         panic!("no registration");

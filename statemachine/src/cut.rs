@@ -226,29 +226,30 @@ impl Having {
         self.0.iter_mut().take(gpus.saturating_add(1)).for_each(|count| *count = count.saturating_add(machines));
     }
 
-    /// The GPUs per machine that the ranks can share evenly, largest first, each with the number of machines that have
+    /// The GPUs per machine that the ranks can share evenly, from `most` down, each with the number of machines that have
     /// them.
-    fn parts(&self, shape: &Shape) -> impl Iterator<Item = (u32, u32)> {
+    fn parts(&self, shape: &Shape, most: u32) -> impl Iterator<Item = (u32, u32)> + use<'_> {
         let ranks = u32::from(shape.ranks_per_node.max(1));
-        let parts = (0u32..).zip(self.0).skip(1).filter(move |(part, _)| part.is_multiple_of(ranks));
-        parts.collect::<Vec<_>>().into_iter().rev()
+        (1..=most.min(MAX_GPUS as u32) / ranks).rev().map(move |each| (each * ranks, self.0[(each * ranks) as usize]))
     }
 
     /// The fewest machines, up to `most`, over which the shape can be cut in equal parts.
     fn fewest(&self, shape: &Shape, most: u32) -> Option<u32> {
         let gpus = shape.gpus();
-        let mut equal = self.parts(shape).filter(|(part, _)| gpus.is_multiple_of(*part));
+        // Each part divides 0.
+        let largest = if gpus == 0 { u32::MAX } else { gpus };
+        let mut equal = self.parts(shape, largest).filter(|(part, _)| gpus.is_multiple_of(*part));
         equal.find_map(|(part, machines)| Some(gpus / part).filter(|nodes| *nodes <= machines.min(most)))
     }
 
     /// The nearest numbers of GPUs that can be cut, each on the fewest machines.
     fn nearest(&self, shape: &Shape, most: u32) -> Nearest {
         let gpus = shape.gpus();
-        let fewer = self.parts(shape).filter_map(|(gpus_each, machines)| {
+        let fewer = self.parts(shape, u32::MAX).filter_map(|(gpus_each, machines)| {
             let nodes = (gpus.saturating_sub(1) / gpus_each).min(machines).min(most);
             (nodes > 0).then_some(Cut { nodes, gpus_each })
         });
-        let more = self.parts(shape).filter_map(|(gpus_each, machines)| {
+        let more = self.parts(shape, u32::MAX).filter_map(|(gpus_each, machines)| {
             let nodes = (gpus / gpus_each).saturating_add(1);
             (nodes <= machines.min(most)).then_some(Cut { nodes, gpus_each })
         });

@@ -55,7 +55,10 @@ impl Change {
 
     /// Keeps the last change of each subject.
     fn last_of_each(changes: Vec<Change>) -> Vec<Change> {
-        if changes.len() < 2 {
+        /// So many are compared pair by pair, which needs no memory.
+        const FEW: usize = 8;
+        let is_again = |(at, change): (usize, &Change)| changes[..at].iter().any(|it| it.subject() == change.subject());
+        if changes.len() <= FEW && !changes.iter().enumerate().any(is_again) {
             return changes;
         }
         let mut seen = std::collections::BTreeSet::new();

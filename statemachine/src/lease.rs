@@ -174,7 +174,7 @@ impl State {
             }
             lease.value.parts.iter().any(|part| part.state != PartState::Released)
         });
-        self.recount(node);
+        self.give_back(node, token);
         if open == Some(false) {
             self.close(ctx, token);
         }
@@ -185,6 +185,28 @@ impl State {
         if consumed != Consumption::default() {
             self.leases.update(&token, |lease| lease.value.consumed.add(consumed));
         }
+    }
+
+    /// Frees what a part held that is released now. A machine may run hundreds of parts without GPUs: these are not counted anew
+    /// for each. Where nothing is free, though, the machine may have less than its parts hold.
+    fn give_back(&mut self, node: NodeId, token: Token) {
+        let part = self.leases.get(&token).and_then(|lease| lease.value.parts.iter().find(|part| part.node == node));
+        let is_plain = |(part, alloc): &(&Part, &Alloc)| {
+            let mut cores = alloc.cores_free.iter().zip(&part.cores_by_numa);
+            part.gpu_order.is_empty()
+                && part.devices == Devices::default()
+                && alloc.leases.binary_search(&token).is_ok()
+                && (alloc.mem_free_mib > 0 || part.mem_mib == 0)
+                && cores.all(|(free, held)| *free > 0 || *held == 0)
+        };
+        let Some((part, _)) = part.zip(self.allocs.get(&node)).filter(is_plain) else { return self.recount(node) };
+        self.allocs.update(&node, |alloc| {
+            alloc.leases.retain(|other| *other != token);
+            alloc.mem_free_mib = alloc.mem_free_mib.saturating_add(part.mem_mib);
+            for (free, held) in alloc.cores_free.iter_mut().zip(&part.cores_by_numa) {
+                *free = free.saturating_add(*held);
+            }
+        });
     }
 
     /// Computes the free resources of a node from its parts.

@@ -1,22 +1,24 @@
-//! One table of the state: an ordered persistent map with O(1) clones. It remembers the keys changed since the last
-//! digest and since the last cut of the image. `storage` encodes its rows.
+//! One table of the state: an ordered persistent map with O(1) clones. It keeps its rows as they were at the last
+//! digest and at the last cut of the image: what has changed since is found by comparing, off the path of entries. `storage` encodes its rows.
 
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
+use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
-use imbl::{OrdMap, OrdSet};
 
 /// Ordered records of one kind. Cloning is O(1); clones share rows until one of them changes.
 #[derive(Clone, Debug)]
 pub struct Table<K: Ord + Clone, V> {
     rows: OrdMap<K, Shared<V>>,
-    /// Keys changed since the last digest. All other rows are in `sum`, and their hashes are known.
-    pub(crate) undigested: OrdSet<K>,
-    /// Keys changed since the last cut of the image.
-    pub(crate) uncut: OrdSet<K>,
-    /// Wrapping sum of the hashes of all rows that are not in `undigested`.
-    pub(crate) sum: u128,
+    /// The rows whose hashes make `sum`; `None` = the present ones.
+    summed: Option<OrdMap<K, Shared<V>>>,
+    /// Wrapping sum of these hashes, each of which is known.
+    sum: u128,
+    /// The rows at the last cut of the image; `None` = the present ones.
+    cut: Option<OrdMap<K, Shared<V>>>,
+    /// Changes since then; a row that changes again at once counts once.
+    uncut: usize,
 }
 
 /// A record, shared by all clones of its table. Reads like the record itself.
@@ -35,6 +37,10 @@ struct Row<V> {
 impl<V> Shared<V> {
     fn new(record: V) -> Self {
         Self(Arc::new(Row { record, hash: OnceLock::new() }))
+    }
+
+    fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
     }
 
     /// The record's hash, if it was computed before.
@@ -87,7 +93,7 @@ impl<V: Clone> Clone for Row<V> {
 
 impl<K: Ord + Clone, V> Default for Table<K, V> {
     fn default() -> Self {
-        Self { rows: OrdMap::new(), undigested: OrdSet::new(), uncut: OrdSet::new(), sum: 0 }
+        Self { rows: OrdMap::new(), summed: None, sum: 0, cut: None, uncut: 0 }
     }
 }
 
@@ -121,9 +127,7 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     /// Keys whose rows were added, changed or removed between two clones, in order. The cost grows with the changes
     /// only, since shared parts are skipped. Includes rows whose change was undone.
     pub fn changed_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a K> {
-        before.rows.diff(&self.rows).map(|item| match item {
-            DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key,
-        })
+        before.rows.diff(&self.rows).map(key_of)
     }
 
     /// Rows in key order.
@@ -137,38 +141,78 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     }
 
     pub fn insert(&mut self, key: K, value: V) {
-        let old = self.rows.insert(key.clone(), Shared::new(value));
-        self.touch(key, old.map(|row| row.known_hash()));
+        self.keep_former();
+        let old = self.rows.insert(key, Shared::new(value));
+        self.uncut += usize::from(old.is_none_or(|old| old.is_shared()));
     }
 
     /// Changes the row in place, or a copy of it if a clone still shares it. `None` if there is no such row.
     pub fn update<T>(&mut self, key: &K, change: impl FnOnce(&mut V) -> T) -> Option<T> {
+        if self.cut.is_none() || self.summed.is_none() {
+            self.rows.get(key)?;
+            self.keep_former();
+        }
         let shared = self.rows.get_mut(key)?;
-        let old = shared.known_hash();
+        self.uncut += usize::from(shared.is_shared());
         let row = Arc::make_mut(&mut shared.0);
         row.hash = OnceLock::new();
-        let answer = change(&mut row.record);
-        self.touch(key.clone(), Some(old));
-        Some(answer)
+        Some(change(&mut row.record))
     }
 
     pub fn remove(&mut self, key: &K) -> Option<Shared<V>> {
-        let row = self.rows.remove(key)?;
-        self.touch(key.clone(), Some(row.known_hash()));
-        Some(row)
+        self.rows.get(key)?;
+        self.keep_former();
+        self.uncut += 1;
+        self.rows.remove(key)
     }
 
-    /// Notes a change. `old` is the hash of the former row, if there was one.
-    fn touch(&mut self, key: K, old: Option<Option<u128>>) {
-        self.uncut.insert(key.clone());
-        let was_in_sum = self.undigested.insert(key).is_none();
-        if let (true, Some(hash)) = (was_in_sum, old) {
-            self.sum = self.sum.wrapping_sub(hash.expect("a digested row keeps its hash"));
+    /// Call it before each change.
+    fn keep_former(&mut self) {
+        for former in [&mut self.summed, &mut self.cut] {
+            former.get_or_insert_with(|| self.rows.clone());
         }
     }
 
-    pub(crate) fn shared(&self, key: &K) -> Option<&Shared<V>> {
-        self.rows.get(key)
+    /// About how many rows have changed since the last cut; 0 only if none has.
+    pub(crate) fn uncut_rows(&self) -> usize {
+        self.uncut
+    }
+
+    /// Their keys, in order.
+    pub(crate) fn changed_since_cut(&self) -> impl Iterator<Item = &K> {
+        self.cut.iter().flat_map(|cut| cut.diff(&self.rows)).map(key_of)
+    }
+
+    pub(crate) fn mark_cut(&mut self) {
+        (self.cut, self.uncut) = (None, 0);
+    }
+
+    /// Undoes [`Self::mark_cut`]. `before`: a clone from just before that.
+    pub(crate) fn unmark_cut(&mut self, before: &Self) {
+        self.cut = before.cut.clone().or(self.cut.take());
+        self.uncut += before.uncut;
+    }
+
+    /// The wrapping sum of the hashes of all rows. `hash` is asked for those that are new.
+    pub(crate) fn sum(&mut self, mut hash: impl FnMut(&K, &V) -> u128) -> u128 {
+        let Some(summed) = self.summed.take() else { return self.sum };
+        for item in summed.diff(&self.rows) {
+            if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
+                self.sum = self.sum.wrapping_sub(old.known_hash().expect("a summed row keeps its hash"));
+            }
+            if let DiffItem::Add(key, new) | DiffItem::Update { new: (key, new), .. } = item {
+                let hash = new.known_hash().unwrap_or_else(|| hash(key, new));
+                new.set_hash(hash);
+                self.sum = self.sum.wrapping_add(hash);
+            }
+        }
+        self.sum
+    }
+
+    /// Goes on from the sum of another clone, which may have been made in another thread.
+    pub(crate) fn take_sum(&mut self, other: &Self) {
+        let summed = other.summed.as_ref().unwrap_or(&other.rows);
+        (self.summed, self.sum) = ((!summed.ptr_eq(&self.rows)).then(|| summed.clone()), other.sum);
     }
 
     pub(crate) fn shared_range<R: std::ops::RangeBounds<K>>(
@@ -188,6 +232,12 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     }
 }
 
+fn key_of<'a, K, V>(item: DiffItem<'a, 'a, K, V>) -> &'a K {
+    match item {
+        DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. } => key,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -201,7 +251,10 @@ mod tests {
         table.remove(&2);
         assert_eq!((before.get(&1).unwrap().as_str(), table.get(&1).unwrap().as_str()), ("a", "ab"));
         assert_eq!(table.update(&7, |_| ()), None);
-        assert_eq!(table.uncut.iter().copied().collect::<Vec<_>>(), [1], "what did not change is not written");
+        table.mark_cut();
+        table.insert(3, "c".into());
+        (0..9).for_each(|_| table.update(&3, |text| text.push('d')).expect("row 3"));
+        assert_eq!((table.changed_since_cut().collect::<Vec<_>>(), table.uncut_rows()), (vec![&3], 1));
     }
 
     #[test]

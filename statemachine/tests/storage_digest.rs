@@ -10,18 +10,22 @@ proptest! {
     #[test]
     fn the_incremental_digest_equals_the_one_from_scratch(seed: u64, entries in 1u64..40) {
         let (mut state, mut random) = (State::default(), Random(seed));
-        let mut clones = Vec::new();
+        let mut clones: Vec<(State, u128)> = Vec::new();
         for _ in 0..entries {
             crate::random_state::entry(&mut state, &mut random);
             match random.below(5) {
                 0 => prop_assert_eq!(state.digest(), state.digest_from_scratch()),
-                1 => state.digest_some(random.below(40) as usize),
+                1 => {
+                    if let Some((earlier, _)) = clones.first_mut() {
+                        earlier.digest();
+                        state.take_digest(earlier);
+                    }
+                }
                 2 => clones.push((state.clone(), state.digest_from_scratch())),
                 _ => {}
             }
         }
         prop_assert_eq!(state.digest(), state.digest_from_scratch());
-        prop_assert_eq!(state.undigested(), 0);
         // Clones went their own ways with rows, and so hashes, shared.
         for (mut clone, expected) in clones {
             prop_assert_eq!(clone.digest(), expected);
@@ -38,7 +42,7 @@ proptest! {
             ($($table:ident)*) => {
                 $(for (key, row) in state.$table.iter().rev() {
                     other.$table.insert(key.clone(), row.clone());
-                    other.digest_some(1);
+                    other.digest();
                 })*
             };
         }

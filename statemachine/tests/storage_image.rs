@@ -21,7 +21,7 @@ fn reopen(dir: &Path) -> (State, StateImage) {
 
 fn write(state: &mut State, image: &StateImage) {
     let persisted = image.write(state.cut()).expect("a working disk");
-    state.forget_archived(&persisted);
+    state.cut_written(&persisted);
     assert_eq!(persisted.applied, state.meta.applied);
 }
 
@@ -66,7 +66,7 @@ proptest! {
                 crate::random_state::entry(&mut state, &mut random);
                 let persisted = image.write(cut).unwrap();
                 prop_assert_eq!(persisted.digest, at_cut.digest_from_scratch());
-                state.forget_archived(&persisted);
+                state.cut_written(&persisted);
                 assert_history(&state, &image);
 
                 if random.below(3) == 0 || number + 1 == entries {
@@ -148,7 +148,7 @@ fn archived_jobs_are_readable_before_during_and_after_their_cut() {
     assert_history(&state, &image);
     let persisted = image.write(cut).unwrap();
     assert_history(&state, &image);
-    state.forget_archived(&persisted);
+    state.cut_written(&persisted);
     assert!(state.archived.is_empty());
     assert_history(&state, &image);
     assert!(image.history(&state, JobId(1 << 40)).unwrap().is_none());
@@ -163,7 +163,7 @@ fn a_cut_taken_before_the_last_ones_rows_were_forgotten_stores_them_once() {
     let second = state.cut();
     image.write(first).unwrap();
     let persisted = image.write(second).unwrap();
-    state.forget_archived(&persisted);
+    state.cut_written(&persisted);
     assert_history(&state, &image);
 }
 

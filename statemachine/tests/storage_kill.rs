@@ -30,7 +30,7 @@ fn child_writes_cuts() {
             crate::random_state::entry(&mut state, &mut random);
         }
         let persisted = image.write(state.cut()).expect("a working disk");
-        state.forget_archived(&persisted);
+        state.cut_written(&persisted);
         println!("written {}", persisted.applied.index);
         std::io::stdout().flush().expect("the parent listens");
     }

@@ -23,7 +23,7 @@ fn replica(dir: &Path) -> (State, StateImage) {
 
 fn cut(state: &mut State, image: &StateImage) {
     let persisted = image.write(state.cut()).expect("a working disk");
-    state.forget_archived(&persisted);
+    state.cut_written(&persisted);
 }
 
 /// Every job of history, by its id and in the list.

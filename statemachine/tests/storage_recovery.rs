@@ -19,7 +19,7 @@ fn log(purged: u64, last: u64) -> LogBounds {
 
 fn cut(state: &mut State, image: &StateImage) {
     let persisted = image.write(state.cut()).expect("a working disk");
-    state.forget_archived(&persisted);
+    state.cut_written(&persisted);
 }
 
 /// Snapshots at entries 20 and 30, the image at 40.

@@ -81,7 +81,7 @@ fn start(dir: &Path, purged: u64, last: u64) -> (State, StateImage, Source) {
 
 fn cut(state: &mut State, image: &StateImage) {
     let persisted = image.write(state.cut()).expect("a working disk");
-    state.forget_archived(&persisted);
+    state.cut_written(&persisted);
 }
 
 /// All history that a replica shows.

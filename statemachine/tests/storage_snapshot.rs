@@ -23,7 +23,7 @@ fn replica(dir: &Path, seed: u64, entries: u64) -> (State, StateImage) {
 
 fn cut(state: &mut State, image: &StateImage) {
     let persisted = image.write(state.cut()).expect("a working disk");
-    state.forget_archived(&persisted);
+    state.cut_written(&persisted);
 }
 
 fn snap(dir: &Path, state: &State, image: &StateImage) -> Snapshot {

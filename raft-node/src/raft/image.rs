@@ -103,6 +103,7 @@ fn run(shared: &Shared, durable: watch::Receiver<Option<u64>>, room: u64) {
             }
         }
         shared.say_short_of_room(waits);
+        shared.publish_digest();
         if order == Order::Finish {
             return;
         }
@@ -143,6 +144,7 @@ async fn by_and_by(shared: Arc<Shared>, durable: watch::Receiver<Option<u64>>, r
             shared.fail(error.to_string());
             return;
         }
+        shared.publish_digest();
     }
     shared.fail("the simulation's own disk is full".to_owned());
 }

@@ -26,8 +26,6 @@ use super::wire;
 
 /// Each replica publishes its state's digest at the multiples of this log index.
 pub const DIGEST_EVERY: u64 = 4_096;
-/// Changed records that enter the digest after each batch, so that no digest stalls apply for long.
-const DIGEST_STEP: usize = 512;
 /// How long a stopping replica waits for readers of the old image.
 const LAST_READS: Duration = Duration::from_secs(5);
 /// How often a running replica logs that it still waits for them.
@@ -114,6 +112,8 @@ struct Live {
     cut_at: LogPosition,
     /// Number of the last record of the audit log that this replica has logged.
     logged_act: u64,
+    /// The state whose digest the image's thread is to publish.
+    to_digest: Option<State>,
 }
 
 impl Live {
@@ -144,7 +144,7 @@ impl Shared {
         let applied = applied_of(&state);
         let (cut_at, logged_act) = (state.meta.applied, state.last_act());
         let shared = Self {
-            live: Mutex::new(Live { state, half_applied: false, uncut_bytes: 0, cut_at, logged_act }),
+            live: Mutex::new(Live { state, half_applied: false, uncut_bytes: 0, cut_at, logged_act, to_digest: None }),
             image: Mutex::new(Some(Arc::new(image))),
             writing: Mutex::default(),
             dir: dir.to_owned(),
@@ -296,8 +296,14 @@ impl Shared {
         }
     }
 
+    /// Publishes the digest that is due, if one is. Most hashes are known just after a cut was written.
+    pub(super) fn publish_digest(&self) {
+        let Some(mut state) = self.live().to_digest.take() else { return };
+        self.digest.send_replace(Some(Digest { index: state.meta.applied.index, value: state.digest() }));
+    }
+
     pub(super) fn cut_written(&self, persisted: &Persisted) {
-        self.live().state.forget_archived(persisted);
+        self.live().state.cut_written(persisted);
         self.marks.send_modify(|marks| marks.image = Some(persisted.applied.index));
     }
 
@@ -460,8 +466,7 @@ impl Shared {
             self.mark.keep(decoded, &live.state);
         }
         if entry.log_id.index.is_multiple_of(DIGEST_EVERY) {
-            let value = live.state.digest();
-            self.digest.send_replace(Some(Digest { index: entry.log_id.index, value }));
+            live.to_digest = Some(live.state.clone());
         }
         Ok(ApplyReply { outcomes, revision: live.state.meta.rev.0 })
     }
@@ -471,7 +476,6 @@ impl Shared {
     pub(super) fn publish(&self, bytes: u64) {
         let (applied, uncut, behind, acts) = {
             let mut live = self.live();
-            live.state.digest_some(DIGEST_STEP);
             let uncut = live.state.uncut();
             let behind = uncut >= BEHIND_RECORDS || live.uncut_bytes >= BEHIND_BYTES;
             (applied_of(&live.state), uncut, behind, live.new_acts())

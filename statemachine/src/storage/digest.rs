@@ -11,24 +11,12 @@ impl State {
     /// the record already.
     pub fn digest(&mut self) -> u128 {
         let meta = self.meta_hash();
-        rows::all_mut(self).into_iter().fold(meta, |sum, (tag, table)| {
-            table.digest(tag, usize::MAX);
-            sum.wrapping_add(table.sum())
-        })
+        rows::all_mut(self).into_iter().fold(meta, |sum, (tag, table)| sum.wrapping_add(table.digest(tag)))
     }
 
-    /// Hashes at most `limit` changed records, so that a later [`State::digest`] has less to do. Call it regularly
-    /// between entries: a digest after a million changes would hold them up for a second.
-    pub fn digest_some(&mut self, limit: usize) {
-        let mut left = limit;
-        for (tag, table) in rows::all_mut(self) {
-            left -= table.digest(tag, left);
-        }
-    }
-
-    /// Records changed since they were last hashed.
-    pub fn undigested(&self) -> usize {
-        rows::all(self).iter().map(|(_, table)| table.undigested()).sum()
+    /// Lets the next [`State::digest`] go on from that of another clone.
+    pub fn take_digest(&mut self, other: &State) {
+        rows::take_sums(self, other);
     }
 
     /// The digest computed anew from every record; must equal [`State::digest`].

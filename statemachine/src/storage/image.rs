@@ -4,6 +4,7 @@
 //! The image is only read at the start and for history; otherwise the state in memory counts. The caller must write a
 //! cut only once the local log is durable up to its index.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
@@ -49,7 +50,8 @@ pub struct Persisted {
     /// Values and bytes passed to sled.
     pub values: usize,
     pub bytes: usize,
-    archived: OrdMap<JobId, Arc<HistoryRow>>,
+    /// The state that was written.
+    state: State,
 }
 
 /// Stored under tag 0 in the same batch as the records: the log position of the image, and more.
@@ -67,7 +69,7 @@ impl State {
     }
 
     /// Takes a cut in O(1); later changes belong to the next one. Archived rows stay readable in this state until
-    /// [`State::forget_archived`].
+    /// [`State::cut_written`].
     pub fn cut(&mut self) -> Cut {
         let state = self.clone();
         for (_, table) in rows::all_mut(self) {
@@ -78,15 +80,14 @@ impl State {
 
     /// Takes back a cut that could not be written: its changes are part of the next one.
     pub fn take_back(&mut self, cut: &Cut) {
-        for ((_, table), (_, unwritten)) in rows::all_mut(self).into_iter().zip(rows::all(&cut.state)) {
-            table.change_again(unwritten);
-        }
+        rows::unmark_cut(self, &cut.state);
     }
 
-    /// Drops the archived rows that a written cut holds, as the image now serves them. Must be called before the next
-    /// cut. Neither the digest nor a command's answer depends on archived rows.
-    pub fn forget_archived(&mut self, persisted: &Persisted) {
-        for job in persisted.archived.keys() {
+    /// Takes over the hashes of a written cut, and drops the archived rows that it holds, as the image now serves them. Must be
+    /// called before the next cut. Neither the digest nor a command's answer depends on archived rows.
+    pub fn cut_written(&mut self, persisted: &Persisted) {
+        self.take_digest(&persisted.state);
+        for job in persisted.state.archived.keys() {
             self.archived.remove(job);
         }
     }
@@ -121,7 +122,7 @@ pub(super) struct Written {
     /// Rows that the last cut archived. The next cut may still hold them, and must not store them twice.
     archived: OrdMap<JobId, Arc<HistoryRow>>,
     /// Buckets dropped from the state whose rows are still stored.
-    dropped: Vec<u32>,
+    dropped: BTreeSet<u32>,
 }
 
 impl StateImage {
@@ -173,16 +174,11 @@ impl StateImage {
         self.store.persist()?;
 
         written.archived = state.archived.clone();
-        written.dropped.extend(state.buckets.uncut.iter().filter(|bucket| !state.buckets.contains(bucket)));
+        // A bucket may also have come and gone since the last cut.
+        let buckets = state.buckets.changed_since_cut().copied().chain(state.archived.values().map(|row| row.bucket));
+        written.dropped.extend(buckets.filter(|bucket| !state.buckets.contains(bucket)));
         self.delete_dropped(&mut written)?;
-        Ok(Persisted {
-            applied: head.meta.applied,
-            digest: head.digest,
-            records,
-            values,
-            bytes,
-            archived: state.archived,
-        })
+        Ok(Persisted { applied: head.meta.applied, digest: head.digest, records, values, bytes, state })
     }
 
     /// Fills an empty image with a whole state, whose history rows were put before.

@@ -19,36 +19,27 @@ pub(crate) trait Rows {
     fn uncut_keys(&self) -> Vec<Vec<u8>>;
     fn uncut(&self) -> usize;
     fn forget_uncut(&mut self);
-    /// Adds the other table's changed keys to this one's; both are the same table of two states.
-    fn change_again(&mut self, other: &dyn Rows);
     /// Encodes the rows from `from` (or the first) up to, but without, `to` (or to the end), and keeps their hashes.
     fn encode_range(&self, tag: Tag, from: Option<&[u8]>, to: Option<&[u8]>, each: EachRow) -> Result<(), CodecError>;
     /// Loads one row into a table that is being filled.
     fn restore(&mut self, tag: Tag, key: &[u8], canonical: &[u8]) -> Result<(), CodecError>;
-    fn undigested(&self) -> usize;
-    /// Adds up to `limit` changed rows to the sum. Returns their number.
-    fn digest(&mut self, tag: Tag, limit: usize) -> usize;
-    fn sum(&self) -> u128;
+    /// The sum of the hashes of all rows. Only those are hashed that have changed since the last call.
+    fn digest(&mut self, tag: Tag) -> u128;
     /// The sum computed from all rows, without the kept hashes.
     fn sum_from_scratch(&self, tag: Tag) -> u128;
 }
 
 impl<K: StoredKey, V: Clone + Serialize + DeserializeOwned> Rows for Table<K, V> {
     fn uncut_keys(&self) -> Vec<Vec<u8>> {
-        self.uncut.iter().map(StoredKey::bytes).collect()
+        self.changed_since_cut().map(StoredKey::bytes).collect()
     }
 
     fn uncut(&self) -> usize {
-        self.uncut.len()
+        self.uncut_rows()
     }
 
     fn forget_uncut(&mut self) {
-        self.uncut = Default::default();
-    }
-
-    fn change_again(&mut self, other: &dyn Rows) {
-        let keys = other.uncut_keys();
-        self.uncut.extend(keys.iter().map(|key| K::take(key).expect("encoded by a table of the same type")));
+        self.mark_cut();
     }
 
     fn encode_range(&self, tag: Tag, from: Option<&[u8]>, to: Option<&[u8]>, each: EachRow) -> Result<(), CodecError> {
@@ -76,39 +67,15 @@ impl<K: StoredKey, V: Clone + Serialize + DeserializeOwned> Rows for Table<K, V>
         Ok(())
     }
 
-    fn undigested(&self) -> usize {
-        self.undigested.len()
-    }
-
-    fn digest(&mut self, tag: Tag, limit: usize) -> usize {
+    fn digest(&mut self, tag: Tag) -> u128 {
         let (mut key, mut bytes) = (Vec::new(), Vec::new());
-        let all = limit >= self.undigested.len();
-        let keys: Vec<K> = self.undigested.iter().take(limit).cloned().collect();
-        for row_key in &keys {
-            let Some(row) = self.shared(row_key) else { continue };
-            let hash = row.known_hash().unwrap_or_else(|| {
-                key.clear();
-                bytes.clear();
-                row_key.put(&mut key);
-                codec::canonical::<V>(row, &mut bytes);
-                let hash = codec::hash_row(tag, &key, &bytes);
-                row.set_hash(hash);
-                hash
-            });
-            self.sum = self.sum.wrapping_add(hash);
-        }
-        if all {
-            self.undigested = Default::default();
-        } else {
-            for row_key in &keys {
-                self.undigested.remove(row_key);
-            }
-        }
-        keys.len()
-    }
-
-    fn sum(&self) -> u128 {
-        self.sum
+        self.sum(|row_key, row| {
+            key.clear();
+            bytes.clear();
+            row_key.put(&mut key);
+            codec::canonical(row, &mut bytes);
+            codec::hash_row(tag, &key, &bytes)
+        })
     }
 
     fn sum_from_scratch(&self, tag: Tag) -> u128 {
@@ -131,6 +98,16 @@ macro_rules! tables {
 
         pub(crate) fn all_mut(state: &mut State) -> Vec<(Tag, &mut dyn Rows)> {
             vec![$((Tag::$tag, &mut state.$field as &mut dyn Rows)),*]
+        }
+
+        /// [`Table::unmark_cut`] for each table.
+        pub(crate) fn unmark_cut(state: &mut State, before: &State) {
+            $(state.$field.unmark_cut(&before.$field);)*
+        }
+
+        /// [`Table::take_sum`] for each table.
+        pub(crate) fn take_sums(state: &mut State, other: &State) {
+            $(state.$field.take_sum(&other.$field);)*
         }
 
         /// The table of a tag byte; `None` for Meta, history, events and unknown tags.

@@ -75,7 +75,7 @@ fn the_image_tells_what_the_tasks_of_an_array_ran() {
     }
     world.wait(world.state.meta.settings.linger_ms + 10);
     let persisted = image.write(world.state.cut()).expect("a working disk");
-    world.state.forget_archived(&persisted);
+    world.state.cut_written(&persisted);
     assert!(world.state.jobs.is_empty() && world.state.archived.is_empty());
     for nth in [0, 69] {
         let row = image.history(&world.state, id.nth_task(nth)).expect("readable").expect("in history");

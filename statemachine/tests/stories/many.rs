@@ -122,7 +122,7 @@ fn hours_in_which_no_wanted_job_ended_are_passed_over() {
         world.wait(4 * HOUR_MS);
     }
     let persisted = image.write(world.state.cut()).expect("a working disk");
-    world.state.forget_archived(&persisted);
+    world.state.cut_written(&persisted);
     let between = |since_h: i64, until_h: i64| {
         let at = |hours: i64| if hours == 0 { 0 } else { WALL0 + hours * 3_600_000 };
         let window = Window { since_ms: at(since_h), until_ms: at(until_h) };
