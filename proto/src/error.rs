@@ -122,11 +122,25 @@ impl From<Status> for Failure {
     }
 }
 
+/// How tonic begins to tell of an answer that is plain HTTP.
+const NO_GRPC: &str = "grpc-status header missing, mapped from HTTP status code ";
+const BY_PROXY: &str = "another program than Ares, such as a proxy, answered with HTTP status";
+
+impl Failure {
+    /// A proxy or a web server has refused the call, so no replica has got it.
+    pub fn is_by_proxy(&self) -> bool {
+        self.reason.is_empty() && self.message.starts_with(BY_PROXY)
+    }
+}
+
 /// The status's text; where the transport gave only a label, the deepest cause in its chain as well.
 fn describe(status: &Status) -> String {
     let mut text = status.message().to_owned();
     if text.is_empty() && status.code() == Code::Unimplemented {
         text = "the replica runs an earlier program, which does not know this call: upgrade it first".to_owned();
+    }
+    if let Some(code) = text.strip_prefix(NO_GRPC).filter(|code| code.starts_with('4')) {
+        text = format!("{BY_PROXY} {code}");
     }
     let mut source = std::error::Error::source(status);
     let mut deepest = None;
@@ -142,8 +156,9 @@ fn describe(status: &Status) -> String {
 
 impl From<Failure> for Error {
     fn from(failure: Failure) -> Self {
-        if failure.reason.is_empty()
-            && matches!(failure.code, Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
+        if failure.is_by_proxy()
+            || failure.reason.is_empty()
+                && matches!(failure.code, Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled)
         {
             return Error::Unreachable(failure.message);
         }

@@ -259,7 +259,7 @@ pub fn classify(failure: &Failure) -> Option<Event> {
     if name == reason::NO_QUORUM.name || name == reason::REVISION_NOT_LOCAL.name {
         return Some(Event::NotLeader(None));
     }
-    if name == reason::STOPPING.name {
+    if name == reason::STOPPING.name || failure.is_by_proxy() {
         return Some(Event::Unreachable);
     }
     if name == reason::CLUSTER_MISMATCH.name {

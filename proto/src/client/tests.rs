@@ -204,3 +204,12 @@ fn a_call_that_found_no_leader_has_no_quorum() {
     let unheard = give_up(Some(Error::Unreachable("why".to_owned())), false, &servers);
     assert!(matches!(unheard, Error::Unreachable(text) if text.contains("why (asked a:1, b:2)")));
 }
+
+#[test]
+fn the_refusal_of_a_proxy_is_no_answer_of_a_replica() {
+    let status = tonic::Status::permission_denied("grpc-status header missing, mapped from HTTP status code 403");
+    let failure = Failure::from(status);
+    assert_eq!(classify(&failure), Some(Event::Unreachable));
+    let told = give_up(Some(failure.into()), false, &["a:1".to_owned()]).to_string();
+    assert!(told.contains("such as a proxy, answered with HTTP status 403 (asked a:1)"), "{told}");
+}
