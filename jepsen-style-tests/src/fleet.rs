@@ -266,6 +266,7 @@ impl Agent {
             cluster_id: self.core.cluster_id().to_owned(),
             tokens,
             desired_index: self.core.seen_index(),
+            takes_changes: true,
             ..Default::default()
         }
     }

@@ -3,6 +3,7 @@
 
 pub mod client;
 pub mod days;
+pub mod desired;
 pub mod devices;
 pub mod error;
 pub mod filter;

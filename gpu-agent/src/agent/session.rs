@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use proto::client::Patience;
+use proto::desired::Mirror;
 use proto::{Client, reason, v1};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -123,10 +124,13 @@ async fn hold(
     let outbox = slot.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
     let Some(outbox) = outbox else { return Ok(()) };
     let _ = told.send((number, Told::Opened(outbox, client.leader()))).await;
+    let mut mirror = Mirror::default();
     loop {
         match stream.message().await {
-            Ok(Some(message)) => {
-                let _ = told.send((number, Told::Message(message))).await;
+            Ok(Some(v1::LeaderMessage { what })) => {
+                let what =
+                    what.map(|what| mirror.whole(what).ok_or("changes of its leases were missed")).transpose()?;
+                let _ = told.send((number, Told::Message(v1::LeaderMessage { what }))).await;
             }
             Ok(None) => return Err("the leader closed it".into()),
             Err(status) => return Err(status.message().to_owned()),

@@ -4,11 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use proto::desired::Mirror;
 use proto::v1;
 use raft_node::api::requests::{self, Present};
-use raft_node::leader::affected_nodes::AffectedNodes;
-use raft_node::leader::desired::desired;
+use raft_node::leader::affected_nodes::{Affected, AffectedNodes};
 use raft_node::leader::keeper::Keeper;
+use raft_node::leader::offered::Offered;
 use raft_node::leader::{beats, duties, of_silence};
 use statemachine::command::{Code, RegisterNode};
 use statemachine::record::StoredReply;
@@ -38,7 +39,8 @@ pub struct Conn {
     pub life: u64,
     pub session: u64,
     pub node: Option<u32>,
-    last: Option<v1::Desired>,
+    offered: Offered,
+    mirror: Mirror,
     /// Messages from while the agent was cut off: the stream repeats them afterwards.
     unsent: Vec<v1::leader_message::What>,
     sent_until: u64,
@@ -377,7 +379,16 @@ impl World {
         // No message of a stream overtakes the answer that opens it.
         let sent_until = self.send_answer(at, waiter, Answer::Opened { replica: at, conn: id }).unwrap_or(0);
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
-        let conn = Conn { agent, life, session, node: None, last: None, unsent: Vec::new(), sent_until };
+        let conn = Conn {
+            agent,
+            life,
+            session,
+            node: None,
+            offered: Offered::default(),
+            mirror: Mirror::default(),
+            unsent: Vec::new(),
+            sent_until,
+        };
         leadership.conns.insert(id, conn);
         self.from_agent(at, id, hello);
     }
@@ -480,26 +491,24 @@ impl World {
     }
 
     fn offer(&mut self, at: usize, nodes: Option<&BTreeSet<NodeId>>) {
+        self.offer_changes(at, |node| nodes.is_none_or(|nodes| nodes.contains(&node)).then_some(&Affected::All));
+    }
+
+    /// Changes become whole sets again before they are sent: this network may lose or repeat a message of a stream.
+    fn offer_changes<'a>(&mut self, at: usize, affected: impl Fn(NodeId) -> Option<&'a Affected>) {
         let replica = &mut self.replicas[at];
         let Some(leadership) = replica.leadership.as_deref_mut() else { return };
         let mut news = Vec::new();
-        for (node, id) in
-            leadership.links.iter().filter(|(node, _)| nodes.is_none_or(|nodes| nodes.contains(&NodeId(**node))))
-        {
-            let keeper = &leadership.keeper;
-            let Some(set) = desired(&replica.state, NodeId(*node), |token| keeper.is_ending(token, NodeId(*node)))
-            else {
-                continue;
-            };
-            let Some(conn) = leadership.conns.get_mut(id) else { continue };
-            let same = conn.last.as_ref().is_some_and(|last| last.epoch == set.epoch && last.leases == set.leases);
-            if !same {
-                conn.last = Some(set.clone());
-                news.push((*id, set));
+        for (node, id) in &leadership.links {
+            let (node, keeper) = (NodeId(*node), &leadership.keeper);
+            let Some((affected, conn)) = affected(node).zip(leadership.conns.get_mut(id)) else { continue };
+            conn.offered.follow(&replica.state, node, affected, |token| keeper.is_ending(token, node));
+            if let Some(what) = conn.offered.take(true) {
+                news.push((*id, conn.mirror.whole(what).expect("no change is left out")));
             }
         }
-        for (id, set) in news {
-            self.say(at, id, v1::leader_message::What::Desired(set));
+        for (id, what) in news {
+            self.say(at, id, what);
         }
     }
 
@@ -518,8 +527,8 @@ impl World {
         };
         leadership.links_due = false;
         match leadership.touched.follow(&replica.state) {
-            Some(nodes) if nodes.is_empty() => {}
-            nodes => self.offer(at, nodes.as_ref()),
+            Some(nodes) => self.offer_changes(at, |node| nodes.get(&node)),
+            None => self.offer(at, None),
         }
     }
 

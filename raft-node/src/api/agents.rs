@@ -232,8 +232,9 @@ async fn listen(
         // reader.
         if !context.links.are(from, &link) {
             node = Some(from);
+            link.allow_changes(message.takes_changes);
             context.links.connect(from, link.clone());
-            context.offer(Some(&BTreeSet::from([from])));
+            context.offer(&BTreeSet::from([from]));
         }
         context.remarks.note(from, &message.remark);
         context.loads.note(from, &message.loads);

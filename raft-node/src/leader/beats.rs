@@ -75,7 +75,7 @@ fn answer(context: &LeaderContext, beats: &[Beat]) {
     // leave the set first.
     let ending = context.keeper().ending_nodes();
     if !ending.is_empty() {
-        context.offer(Some(&ending));
+        context.offer(&ending);
     }
     let state = context.replica.state();
     for beat in beats {

@@ -1,5 +1,4 @@
-//! The desired set of a node: every lease that it should run. It is rendered whole from applied state, so an agent
-//! needs only the newest set.
+//! The desired set of a node: every lease that it should run. It is rendered from applied state, whole or lease by lease.
 
 use proto::v1;
 use statemachine::record::{Lease, LeasePhase, Node, Part, PartState, VerdictKind};
@@ -17,21 +16,30 @@ pub fn desired(state: &State, id: NodeId, ending: impl Fn(Token) -> bool) -> Opt
     let node = &state.nodes.get(&id)?.value;
     let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
     let leases = tokens.iter().filter_map(|token| desired_lease(state, id, node, *token, ending(*token))).collect();
-    let has_begun = |token: &&Token| {
-        let parts = state.leases.get(token).map(|lease| lease.value.parts.as_slice()).unwrap_or_default();
-        parts.iter().any(|part| part.node == id && !matches!(part.state, PartState::Held | PartState::Released))
-    };
     Some(v1::Desired {
         cluster_id: proto::hex::encode(&state.meta.cluster),
         incarnation: state.meta.generation,
         epoch: node.epoch,
         index: state.meta.applied.index,
         leases,
-        begun: tokens.iter().filter(has_begun).map(|token| token.0).collect(),
+        begun: tokens.iter().filter(|token| has_begun(state, id, **token)).map(|token| token.0).collect(),
     })
 }
 
-fn desired_lease(state: &State, id: NodeId, node: &Node, token: Token, ending: bool) -> Option<v1::DesiredLease> {
+/// Whether the node has told of this lease.
+pub(super) fn has_begun(state: &State, id: NodeId, token: Token) -> bool {
+    let parts = state.leases.get(&token).map(|lease| lease.value.parts.as_slice()).unwrap_or_default();
+    parts.iter().any(|part| part.node == id && !matches!(part.state, PartState::Held | PartState::Released))
+}
+
+/// `None` if the node is not to have this lease.
+pub(super) fn desired_lease(
+    state: &State,
+    id: NodeId,
+    node: &Node,
+    token: Token,
+    ending: bool,
+) -> Option<v1::DesiredLease> {
     let lease = &state.leases.get(&token)?.value;
     let (at, part) = lease.parts.iter().enumerate().find(|(_, part)| part.node == id)?;
     if part.state == PartState::Released || (ending && part.state == PartState::Held) {

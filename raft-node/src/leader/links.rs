@@ -1,19 +1,21 @@
 //! The agents' streams: acknowledgements in order, and the newest desired set. A slow agent has at most one set
-//! pending, since each set replaces the one before.
+//! pending, which takes in all later changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use proto::v1;
 use statemachine::NodeId;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc};
 
 use super::LeaderContext;
-use super::affected_nodes::AffectedNodes;
-use super::desired::desired;
+use super::affected_nodes::{Affected, AffectedNodes};
+use super::offered::Offered;
+use super::pace::Pace;
 
-/// Changes within this time make one desired set.
+/// While changes go on, those within this time make one message.
 const COALESCE: Duration = Duration::from_millis(2);
 /// Acknowledgements that may wait for a slow agent. More are dropped: the next heartbeat brings another.
 const ACKS: usize = 16;
@@ -22,29 +24,48 @@ const ACKS: usize = 16;
 #[derive(Clone)]
 pub struct Link {
     acks: mpsc::Sender<v1::leader_message::What>,
-    desired: Arc<watch::Sender<Option<v1::Desired>>>,
+    desired: Arc<Shared>,
+}
+
+#[derive(Default)]
+struct Shared {
+    offered: Mutex<Offered>,
+    takes_changes: AtomicBool,
+    has_news: Notify,
+}
+
+impl Shared {
+    fn offered(&self) -> MutexGuard<'_, Offered> {
+        self.offered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take(&self) -> Option<v1::leader_message::What> {
+        self.offered().take(self.takes_changes.load(Ordering::Relaxed))
+    }
 }
 
 /// The end of a link from which the agent's stream reads.
 pub struct LinkEnd {
     acks: mpsc::Receiver<v1::leader_message::What>,
-    desired: watch::Receiver<Option<v1::Desired>>,
+    /// An acknowledgement that waits for the set before it.
+    held: Option<v1::leader_message::What>,
+    desired: Arc<Shared>,
 }
 
 impl LinkEnd {
     /// The next message for the agent; `None` once the link is gone. Desired sets come first: an acknowledgement lets
     /// an agent start the parts in its newest set, so it must never overtake the set before it.
     pub async fn next(&mut self) -> Option<v1::leader_message::What> {
+        if let Some(ack) = self.held.take() {
+            return Some(ack);
+        }
         loop {
             tokio::select! {
-                biased;
-                changed = self.desired.changed() => {
-                    changed.ok()?;
-                    if let Some(desired) = self.desired.borrow_and_update().clone() {
-                        return Some(v1::leader_message::What::Desired(desired));
-                    }
-                }
-                ack = self.acks.recv() => return ack,
+                () = self.desired.has_news.notified() => {}
+                ack = self.acks.recv() => self.held = Some(ack?),
+            }
+            if let Some(next) = self.desired.take().or_else(|| self.held.take()) {
+                return Some(next);
             }
         }
     }
@@ -52,9 +73,8 @@ impl LinkEnd {
 
 impl Link {
     pub fn new() -> (Self, LinkEnd) {
-        let (acks, ack_end) = mpsc::channel(ACKS);
-        let (desired, desired_end) = watch::channel(None);
-        (Self { acks, desired: Arc::new(desired) }, LinkEnd { acks: ack_end, desired: desired_end })
+        let ((acks, ack_end), desired) = (mpsc::channel(ACKS), Arc::<Shared>::default());
+        (Self { acks, desired: desired.clone() }, LinkEnd { acks: ack_end, held: None, desired })
     }
 
     pub fn send(&self, message: v1::leader_message::What) {
@@ -63,15 +83,16 @@ impl Link {
         }
     }
 
-    /// Replaces the pending set unless only the index differs.
-    fn offer(&self, set: v1::Desired) {
-        self.desired.send_if_modified(|last| {
-            let same = last.as_ref().is_some_and(|last| last.epoch == set.epoch && last.leases == set.leases);
-            if !same {
-                *last = Some(set);
-            }
-            !same
-        });
+    pub fn allow_changes(&self, allowed: bool) {
+        self.desired.takes_changes.store(allowed, Ordering::Relaxed);
+    }
+
+    fn offer(&self, change: impl FnOnce(&mut Offered)) {
+        let mut offered = self.desired.offered();
+        change(&mut offered);
+        if offered.has_news() {
+            self.desired.has_news.notify_one();
+        }
     }
 }
 
@@ -107,26 +128,26 @@ impl Links {
         }
     }
 
-    fn map(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Link>> {
+    fn map(&self) -> MutexGuard<'_, BTreeMap<NodeId, Link>> {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
 
 impl LeaderContext {
-    /// Offers nodes (`None`: all) their current sets. The state is read under the lock, so that an older set never
-    /// replaces a newer one.
-    pub fn offer(&self, nodes: Option<&BTreeSet<NodeId>>) {
+    /// Offers nodes their current sets.
+    pub fn offer(&self, nodes: &BTreeSet<NodeId>) {
+        self.offer_changes(&nodes.iter().map(|node| (*node, Affected::All)).collect());
+    }
+
+    /// The state is read under the lock, so that an older set never replaces a newer one.
+    fn offer_changes(&self, affected: &BTreeMap<NodeId, Affected>) {
         let map = self.links.map();
         let keeper = self.keeper();
         let state = self.replica.state();
-        let offer = |(node, link): (&NodeId, &Link)| {
-            if let Some(set) = desired(&state, *node, |token| keeper.is_ending(token, *node)) {
-                link.offer(set);
+        for (node, affected) in affected {
+            if let Some(link) = map.get(node) {
+                link.offer(|offered| offered.follow(&state, *node, affected, |token| keeper.is_ending(token, *node)));
             }
-        };
-        match nodes {
-            Some(nodes) => nodes.iter().filter_map(|node| map.get_key_value(node)).for_each(offer),
-            None => map.iter().for_each(offer),
         }
     }
 }
@@ -135,15 +156,17 @@ impl LeaderContext {
 pub(super) async fn run(context: Arc<LeaderContext>) {
     let mut applied = context.replica.applied();
     let mut touched = AffectedNodes::new(&context.replica.state());
-    loop {
-        if applied.changed().await.is_err() {
-            return;
-        }
-        tokio::time::sleep(COALESCE).await;
+    let mut pace = Pace::of(COALESCE);
+    while applied.changed().await.is_ok() {
+        pace.wait().await;
         applied.mark_unchanged();
         match context.replica.look(|state| touched.follow(state)) {
             Some(nodes) if nodes.is_empty() => {}
-            nodes => context.offer(nodes.as_ref()),
+            Some(nodes) => context.offer_changes(&nodes),
+            None => {
+                let all = context.links.map().keys().copied().collect();
+                context.offer(&all);
+            }
         }
     }
 }
@@ -158,7 +181,7 @@ mod tests {
         // Many rounds, since a fair choice between the channels would pass half of them.
         for round in 1..=64 {
             let (link, mut end) = Link::new();
-            link.offer(v1::Desired { epoch: round, ..Default::default() });
+            link.offer(|offered| offered.replace(v1::Desired { epoch: round, ..Default::default() }));
             link.send(What::Ack(v1::HeartbeatAck { heartbeat: round, ..Default::default() }));
             assert!(matches!(end.next().await, Some(What::Desired(set)) if set.epoch == round), "round {round}");
             assert!(matches!(end.next().await, Some(What::Ack(ack)) if ack.heartbeat == round), "round {round}");

@@ -11,6 +11,8 @@ pub mod keeper;
 mod links;
 pub mod loads;
 pub mod mail;
+pub mod offered;
+mod pace;
 mod planner;
 mod remarks;
 pub mod replan;

@@ -11,13 +11,14 @@ use statemachine::{Cmd, Command};
 use tokio::sync::watch;
 
 use super::duties::ACTOR;
+use super::pace::Pace;
 use super::replan::Settled;
 use super::times::Times;
 use super::{Kept, LeaderContext};
 use crate::replica::Applied;
 
-/// Changes within this time share one cycle.
-const COALESCE: Duration = Duration::from_millis(1);
+/// While changes go on, those within this time share one cycle.
+const COALESCE: Duration = Duration::from_millis(2);
 /// While changes never stop, the planner rests this many times as long as its last cycle took: it uses at most a
 /// quarter of a core.
 const REST: u32 = 3;
@@ -32,7 +33,9 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
     let mut settled: Option<Settled> = None;
     // The first cycle goes on with what the last leader had planned.
     let mut is_new = true;
+    let mut pace = Pace::of(COALESCE);
     loop {
+        pace.wait().await;
         // Marked before the look, so that a later change wakes the loop again.
         applied.mark_unchanged();
         match look(&context, &mut settled) {
@@ -43,14 +46,12 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
                 if applied.changed().await.is_err() {
                     return;
                 }
-                tokio::time::sleep(COALESCE).await;
                 continue;
             }
             Look::Settled => {
                 if !changed(&context, &mut applied).await {
                     return;
                 }
-                tokio::time::sleep(COALESCE).await;
                 continue;
             }
             Look::Plan => {}
@@ -78,6 +79,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
             continue;
         };
         times.note(took);
+        pace.owe(took * REST);
         cache = kept;
         settled = nothing_more;
         limits.memory = memory.clone();
@@ -92,7 +94,6 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
         if placed == 0 && !unfinished && !changed(&context, &mut applied).await {
             return;
         }
-        tokio::time::sleep(COALESCE.max(took * REST)).await;
     }
 }
 
