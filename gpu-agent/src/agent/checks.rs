@@ -27,7 +27,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 /// Where operators put them.
 pub const DIR: &str = "/etc/ares/check.d";
 /// For all programs around one job together. The cluster waits for a minute until a job has started.
-const LIMIT: Duration = Duration::from_secs(20);
+pub const LIMIT: Duration = Duration::from_secs(20);
 const GPUS_AT_FAULT: i32 = 10;
 /// Bytes of the output in which the last line is looked for, and characters of it that are told.
 const TAIL: usize = 4_096;
@@ -52,11 +52,13 @@ impl When {
 }
 
 /// The job around which a check runs; a check that is run again has none.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct About {
     pub job_id: u64,
     pub user: String,
     pub gpus: Vec<String>,
+    /// An empty file as the programs' input.
+    pub input: Option<Arc<fs::File>>,
 }
 
 /// A check that failed.
@@ -153,7 +155,12 @@ impl Checks {
     ) -> io::Result<(Option<ExitStatus>, String)> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
         let mut command = Command::new(program);
-        command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).process_group(0);
+        let input = about.input.as_ref().map(|input| input.try_clone()).transpose()?;
+        command
+            .stdin(input.map_or_else(Stdio::null, Stdio::from))
+            .stdout(writer.try_clone()?)
+            .stderr(writer)
+            .process_group(0);
         // The agent's own environment may hold the cluster's join token.
         command.env_clear().env("PATH", PATH).env("ARES_CHECK", when.word()).env("ARES_NODE", &self.node);
         if about.job_id > 0 {
@@ -230,7 +237,7 @@ mod tests {
     }
 
     fn about(gpus: &[&str]) -> About {
-        About { job_id: 7, user: "ann".into(), gpus: gpus.iter().map(|gpu| (*gpu).to_owned()).collect() }
+        About { job_id: 7, user: "ann".into(), gpus: gpus.iter().map(|gpu| (*gpu).to_owned()).collect(), input: None }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use super::lease::Keeper;
 use super::left_alone::LeftAlone;
 use super::part::{Part, Rank, Say};
 use super::reconcile::{Step, reconcile};
+use super::retry::{RETRY_FIRST_MS, Retry};
 use crate::discovery::vitals::Load;
 use crate::shim::record::Outcome;
 
@@ -21,27 +22,12 @@ const SILENT_INTERVALS: u64 = 2;
 /// The same limit as a share of the shortest lease on this machine: the rest of the lease must suffice to find the next
 /// leader. It doubles with each session that acknowledges nothing, since the leader may be slow and not dead.
 const SILENT_SHARE: u64 = 8;
-/// First wait before a failed report or fetch is repeated; doubles up to the maximum.
-const RETRY_FIRST_MS: u64 = 100;
-const RETRY_MAX_MS: u64 = 2_000;
+/// With more attempts than this on their way to a start, reports wait a millisecond for each, up to a limit.
+const BUSY: u64 = 8;
+const GATHER_MS: u64 = 100;
 /// How long, and for how many attempts, registrations repeat an acknowledged end: a restored cluster may have lost it.
 const FINISHED_KEPT_MS: u64 = 24 * 3_600 * 1_000;
 pub const FINISHED_KEPT: usize = 1_000;
-
-#[derive(Clone, Copy, Debug)]
-struct Retry {
-    at: u64,
-    wait: u64,
-}
-
-impl Retry {
-    const NOW: Retry = Retry { at: 0, wait: RETRY_FIRST_MS };
-
-    fn failed(&mut self, now: u64) {
-        self.at = now + self.wait;
-        self.wait = (self.wait * 2).min(RETRY_MAX_MS);
-    }
-}
 
 #[derive(Clone, Debug, PartialEq)]
 enum Registration {
@@ -472,7 +458,10 @@ impl Core {
             self.report_retry.failed(now);
             return;
         }
-        self.report_retry = Retry::NOW;
+        // While many attempts wait for their start, the machine has work, and news can share an entry of the cluster's log.
+        let launching = self.parts.values().filter(|part| part.ranks.contains(&Rank::Launching)).count() as u64;
+        self.report_retry =
+            Retry { at: if launching > BUSY { now + launching.min(GATHER_MS) } else { 0 }, ..Retry::NOW };
         // The registration under way, or the one since this report, lists the part in its old state: report again after
         // it.
         if matches!(self.registration, Registration::Asked(_)) || self.reporting_epoch != self.epoch {

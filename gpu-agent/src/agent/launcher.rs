@@ -2,20 +2,14 @@
 //! thread, so that the fence file has one writer and a slow disk delays no heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
-use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::process::CommandExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::RecvTimeoutError;
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Duration;
 
 use proto::{Client, Members, v1};
-use rustix::io::{FdFlags, fcntl_setfd};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 use trust::{Ca, Holder, Key, Pass};
@@ -32,18 +26,19 @@ use super::environment;
 use super::events::Root;
 use super::fence::{Fence, Live, Refusal};
 use super::files::Files;
+use super::forker::Forker;
 use super::identity::{Joined, Membership};
 use super::input::Inputs;
 use super::part::Rank;
 use super::ports::Ports;
 use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
-use super::{Error, attached, neighbours, program, unseen};
+use super::spawn::{Fault, Prepared, Started, spawn};
+use super::{Error, attached, program, unseen};
 use crate::shim::control::Control;
 use crate::shim::descriptors;
 use crate::shim::inside::DEVICES;
 use crate::shim::record::{self, Containment, Inside, Mount, Outcome, Spec, User, Warning};
 use crate::shim::space::Space;
-use crate::shim::together::TOGETHER;
 
 /// How long no order comes before the fence file drops the attempts that are over. Until then a killed agent leaves them as if
 /// their ends were not told, and its machine keeps its name for them.
@@ -93,7 +88,7 @@ pub struct Setup {
     pub refusal: Option<String>,
     /// The way to the attempts, which may be closed at any time.
     pub access: Access,
-    pub shim: Vec<OsString>,
+    pub forker: Forker,
     pub containment: Containment,
     /// The agent's directory for containers.
     pub containers: PathBuf,
@@ -127,23 +122,6 @@ pub struct Launcher {
     pub membership: Membership,
     /// Reports an error for which the agent must exit.
     pub failed: tokio::sync::mpsc::UnboundedSender<Error>,
-}
-
-/// A rank's directory and its lock.
-type Prepared = (PathBuf, File);
-/// The process that starts a rank's shim, or the shims of several ranks.
-type Started = Arc<Mutex<Child>>;
-
-/// Why an attempt was not started. `node`: the machine is at fault, not the job.
-struct Fault {
-    node: bool,
-    why: String,
-}
-
-impl Fault {
-    fn node(what: &str) -> impl Fn(io::Error) -> Fault {
-        move |error| Fault { node: true, why: format!("{what}: {error}") }
-    }
 }
 
 impl Launcher {
@@ -313,7 +291,7 @@ impl Launcher {
             self.runtime.spawn(self.inputs.clone().close_unclaimed(token));
         }
         self.ports_of.insert(token, port);
-        self.await_shims(token, port, lease.first_rank, self.spawn(orders, input, &lease.gpu_uuids));
+        self.await_shims(token, port, lease.first_rank, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
         Ok(())
     }
 
@@ -350,7 +328,7 @@ impl Launcher {
         self.setup.numa_of_gpu.get(&first).copied()
     }
 
-    /// Makes a rank's directory with the order to its shim, and returns it with the held lock.
+    /// Makes a rank's directory, and the order to its shim.
     fn order(
         &self,
         (launch, user): (&Launch, Option<&User>),
@@ -358,7 +336,7 @@ impl Launcher {
         (port, pass): (u32, &str),
         (output_limit, grace_ms): (u64, u64),
         cpus: Vec<u32>,
-    ) -> Result<(PathBuf, File), Fault> {
+    ) -> Result<Prepared, Fault> {
         let (lease, body, setup) = (&launch.lease, &launch.body, &self.setup);
         let token = lease.token;
         let rank = lease.first_rank + local;
@@ -418,10 +396,9 @@ impl Launcher {
         };
         let owner = user.filter(|_| setup.accounts.are_apart());
         let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
-        spec.write(&dir).map_err(Fault::node("shim's order"))?;
         Control::create(&dir.join(record::CONTROL), launch.deadline, launch.open)
             .map_err(Fault::node("control page"))?;
-        Ok((dir, lock))
+        Ok(Prepared { dir, lock, spec })
     }
 
     fn inside(&self, token: u64, root: &Root, body: &v1::JobBody) -> Inside {
@@ -440,62 +417,7 @@ impl Launcher {
         }
     }
 
-    /// Starts one shim for each rank. Ranks that share a PID namespace get one process that makes the namespace and
-    /// then their shims. `input` is for the first rank. Locks are passed on held, so that a rank's lock is never free
-    /// between here and the end of its shim.
-    fn spawn(
-        &self,
-        orders: Vec<Result<Prepared, Fault>>,
-        input: Option<OwnedFd>,
-        gpus: &[String],
-    ) -> Vec<Result<Started, Fault>> {
-        let gpus = neighbours::argument(gpus);
-        let shim = |input: Option<OwnedFd>| {
-            let mut command = Command::new(&self.setup.shim[0]);
-            command.args(&self.setup.shim[1..]).stderr(Stdio::null());
-            command.stdout(input.map_or_else(Stdio::null, Stdio::from));
-            command
-        };
-        let share = matches!(self.setup.containment, Containment::PidNamespace { .. }) && orders.len() > 1;
-        if !share {
-            let mut input = input;
-            let alone = |order: Result<Prepared, Fault>| {
-                let mut command = shim(input.take());
-                let (dir, lock) = order?;
-                let child = command
-                    .arg(&dir)
-                    .arg(&gpus)
-                    .stdin(Stdio::from(lock))
-                    .spawn()
-                    .map_err(Fault::node("starting the shim"))?;
-                Ok(Arc::new(Mutex::new(child)))
-            };
-            return orders.into_iter().map(alone).collect();
-        }
-        let mut command = shim(input);
-        command.arg(TOGETHER).stdin(Stdio::null());
-        let mut locks = Vec::new();
-        let mut ready = Vec::new();
-        for order in orders {
-            ready.push(order.map(|(dir, lock)| {
-                command.arg(lock.as_raw_fd().to_string()).arg(dir);
-                locks.push(lock);
-            }));
-        }
-        command.arg(gpus);
-        let pass_on = move || locks.iter().try_for_each(|lock| Ok(fcntl_setfd(lock, FdFlags::empty())?));
-        // SAFETY: between fork and exec it only makes one system call for each lock.
-        unsafe { command.pre_exec(pass_on) };
-        let started = match command.spawn() {
-            Ok(child) => Ok(Arc::new(Mutex::new(child))),
-            Err(error) => Err(format!("starting the shims: {error}")),
-        };
-        let of_rank =
-            |order: Result<(), Fault>| order.and_then(|()| started.clone().map_err(|why| Fault { node: true, why }));
-        ready.into_iter().map(of_rank).collect()
-    }
-
-    /// Waits for the process that starts each shim: it ends when the rank runs, waits at the barrier, or has failed.
+    /// Waits until each rank runs, waits at the barrier, or has failed.
     fn await_shims(&self, token: u64, port: u32, first_rank: u32, children: Vec<Result<Started, Fault>>) {
         let (shims, events, runtime) = (self.shims.clone(), self.events.clone(), self.runtime.clone());
         let (attempts, containment) = (self.attempts.clone(), self.setup.containment.clone());
@@ -508,7 +430,7 @@ impl Launcher {
                 let contained = containment.of_rank(token, number);
                 let rank = match child {
                     Ok(child) => {
-                        let ended = child.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).wait();
+                        let ended = child.wait();
                         Ok(match attach(&shims, (token, local as u32), &dir, &contained) {
                             Rank::Vanished => {
                                 // The shim may have started its rank before it died, so the rank counts as dead only
@@ -517,7 +439,7 @@ impl Launcher {
                                 while shims.sweep(token, &contained, &dir).is_err() {
                                     std::thread::sleep(sweep_pause(began));
                                 }
-                                failure(Fault { node: true, why: format!("the shim ended: {ended:?}") })
+                                failure(Fault { node: true, why: format!("the shim ended{ended}") })
                             }
                             rank => rank,
                         })

@@ -4,7 +4,6 @@
 //! outside the cluster, and the shim says what is wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -17,6 +16,7 @@ use tonic::Code;
 use super::accounts::Accounts;
 use super::bystander::{Answer, ask};
 use super::core::Event;
+use super::forker::Forker;
 use super::look::{self, Question};
 use super::missing::{Lack, directory};
 use super::mounts::Mounts;
@@ -43,7 +43,7 @@ pub struct Needs {
     /// In a secure cluster what jobs use is not for all who see its machines.
     is_secure: bool,
     accounts: Accounts,
-    shim: Arc<[OsString]>,
+    forker: Forker,
     /// The directory of all attempts.
     attempts: Arc<Path>,
     mounts: Mounts,
@@ -68,26 +68,16 @@ struct Missed {
 }
 
 impl Needs {
-    /// `node`: this machine's name; `dir`: the agent's own directory; `attempts`: that of all attempts; `shim`: how shims are
-    /// started.
+    /// `node`: this machine's name; `dir`: the agent's own directory; `attempts`: that of all attempts.
     pub fn new(
         (node, is_secure): (&str, bool),
         dir: &Path,
         attempts: &Path,
         accounts: Accounts,
-        shim: &[OsString],
+        forker: Forker,
     ) -> Self {
         let (node, attempts, mounts) = (node.into(), attempts.into(), Mounts::open(dir));
-        Self {
-            node,
-            is_secure,
-            accounts,
-            shim: shim.into(),
-            attempts,
-            mounts,
-            missed: Arc::default(),
-            recent: Arc::default(),
-        }
+        Self { node, is_secure, accounts, forker, attempts, mounts, missed: Arc::default(), recent: Arc::default() }
     }
 
     /// Why an attempt must not start here, since another machine has what this one lacks for it, or may have it. `given`: when
@@ -215,7 +205,7 @@ impl Needs {
     async fn look_anew(&self, user: Option<User>, body: &v1::JobBody) -> Result<(), Lack> {
         let (node, attempts) = (self.node.to_string(), self.attempts.to_path_buf());
         let question = Question { user, node, attempts, body: sought(body).encode_to_vec() };
-        match look::ask(&self.shim, &question, ANSWERS).await {
+        match look::ask(&self.forker, &question, ANSWERS).await {
             Answer::Found(Ok(point)) => {
                 if let Some(point) = point {
                     let mounts = self.mounts.clone();

@@ -24,6 +24,7 @@ use super::containers::Containers;
 use super::core::{Action, Core, Event};
 use super::driver::Driver;
 use super::files::{Files, Lane};
+use super::forker::Forker;
 use super::home::Home;
 use super::identity::{Identity, Joined};
 use super::launcher::Order;
@@ -213,6 +214,7 @@ struct Agent {
     renewal: Renewal,
     accounts: Accounts,
     needs: Needs,
+    forker: Forker,
     access: Access,
     unreached: Unreached,
     containers: Containers,
@@ -254,6 +256,8 @@ impl Agent {
                 if ranks.iter().any(|rank| matches!(rank, Rank::Ended(Outcome::LaunchFailed { node_fault: true, .. })))
                 {
                     self.namespaces.doubt();
+                    let forker = self.forker.clone();
+                    self.lane.handle.spawn_blocking(move || forker.renew());
                     self.containers.doubt(*token);
                 }
             }
@@ -357,6 +361,7 @@ impl Agent {
             remark: self.remark(),
             ca: self.renewal.ca(),
             uses_ca: self.renewal.is_certified(),
+            takes_changes: true,
             loads: self.conditions.last_loads(&self.facts.gpus),
         }
     }

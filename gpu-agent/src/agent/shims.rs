@@ -2,18 +2,19 @@
 //! idle shim costs almost nothing, since the kernel does the waiting.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid};
+use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, getsid, pidfd_open, pidfd_send_signal, waitid};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::attempts::{ended, is_held, kept_in};
 use super::core::Event;
+use super::neighbours::attempt_of;
 use super::pages::Pages;
 use super::part::Rank;
 use crate::clock::boot_ms;
@@ -92,7 +93,10 @@ impl Shims {
         }
         let pid = match Pid::read(dir) {
             Ok(pid) => pid,
-            Err(error) if is_gone(&error) || is_damaged(&error) => return without_shim(dir),
+            Err(error) if is_gone(&error) || is_damaged(&error) => match holder_of(dir) {
+                Some(pid) => pid,
+                None => return without_shim(dir),
+            },
             Err(error) => return Err(error),
         };
         // /proc may hide the shim's process. A held lock then proves that the number still belongs to the shim.
@@ -307,6 +311,21 @@ impl Shims {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<Key, Arc<Shim>>> {
         self.all.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
+}
+
+/// The shim of a rank that runs, without its `pid` record: the oldest process that leads a session and has the rank's lock open.
+fn holder_of(dir: &Path) -> Option<Pid> {
+    let is_under_way = Control::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() != Phase::New);
+    let lock = dir.join(record::LOCK).canonicalize().ok().filter(|_| is_under_way && is_held(dir))?;
+    let holds = |pid: &i32| {
+        let number = rustix::process::Pid::from_raw(*pid);
+        let mut open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        getsid(number).ok() == number
+            && open.any(|file| fs::read_link(file.path()).is_ok_and(|path| path == lock))
+            && attempt_of(*pid).is_some()
+    };
+    let all = contain::processes(record::PROC).ok()?.into_iter().filter(holds);
+    all.filter_map(|pid| Pid::of(pid).ok()).min_by_key(|pid| pid.start)
 }
 
 /// The rank's state when its shim was not found: the shim may have just ended, but while its lock is held it is alive.

@@ -1,9 +1,14 @@
 //! What this machine does between two jobs. Nothing of the last one may be left on its GPUs; the site's [`checks`](super::checks)
 //! run after and before each job; and the machine is tested after jobs of several users failed here in a row. A job waits only
 //! for what concerns its own GPUs.
+//!
+//! Until the checks after an attempt have passed, its directory has the file `checking`. They read it as their input, and so hold
+//! its lock: an agent that starts meanwhile waits for them, and runs them again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
+use std::fs::{self, File, TryLockError};
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -13,7 +18,7 @@ use tokio::sync::Notify;
 
 use super::Options;
 use super::attempts::Attempts;
-use super::checks::{About, Checks, Failure, When};
+use super::checks::{self, About, Checks, Failure, When};
 use super::health::DIRTY;
 use super::streak::Streak;
 use crate::discovery::vitals::Occupancy;
@@ -31,6 +36,7 @@ const LOOK: Duration = Duration::from_millis(100);
 const AGAIN: Duration = Duration::from_secs(5);
 /// Ended attempts to remember.
 const ENDED: usize = 1_000;
+const CHECKING: &str = "checking";
 
 /// An attempt that has ended here.
 #[derive(Clone, Debug)]
@@ -50,6 +56,8 @@ struct State {
     users: BTreeMap<u64, String>,
     ended: BTreeSet<u64>,
     streak: Streak,
+    /// What was on the GPUs at this agent's start is known.
+    has_stock: bool,
     /// Processes that were on the GPUs when this agent started, such as a monitor's.
     strangers: BTreeSet<u32>,
     /// The least memory in use that was seen on each GPU, in MiB.
@@ -57,6 +65,8 @@ struct State {
     /// GPUs on which something is left, and what.
     dirty: BTreeMap<String, String>,
     failure: Option<Failure>,
+    /// The notes of attempts after which a check has failed.
+    failed_after: Vec<PathBuf>,
     /// GPUs that failed a test, and were not reported yet.
     faults: Vec<Failed>,
 }
@@ -124,7 +134,7 @@ impl Turnover {
         if let Some(left) = self.lock().left_on(&lease.gpu_uuids) {
             return Err(left);
         }
-        let about = About { job_id: lease.job_id, user: user.to_owned(), gpus: lease.gpu_uuids.clone() };
+        let about = About { job_id: lease.job_id, user: user.to_owned(), gpus: lease.gpu_uuids.clone(), input: None };
         self.check(When::Before, about).await
     }
 
@@ -146,7 +156,7 @@ impl Turnover {
             Some(false) => user.as_ref().is_some_and(|user| state.streak.failed(user)),
             None => false,
         };
-        let is_cleaned = !self.is_shared && !over.gpus.is_empty();
+        let is_cleaned = state.has_stock && !self.is_shared && !over.gpus.is_empty();
         if !is_odd && !is_cleaned && !self.checks.are_there(When::After) {
             return;
         }
@@ -155,19 +165,50 @@ impl Turnover {
         let (turnover, idle) = (self.clone(), is_odd.then(idle));
         lane.spawn(async move {
             let _under_way = UnderWay(&turnover, over.token);
+            if turnover.checks.are_there(When::After) {
+                let _ = File::create(turnover.note(over.token));
+            }
             if is_cleaned {
                 turnover.clean(&over.gpus).await;
             }
             if turnover.checks.are_there(When::After) {
                 // An agent before this one may have started the attempt.
                 let kept = || turnover.attempts.kept(over.token).map(|kept| kept.user).unwrap_or_default();
-                let about = About { job_id: over.job_id, user: user.unwrap_or_else(kept), gpus: over.gpus };
-                let _ = turnover.check(When::After, about).await;
+                let user = user.unwrap_or_else(kept);
+                turnover
+                    .check_after(over.token, About { job_id: over.job_id, user, gpus: over.gpus, input: None })
+                    .await;
             }
             if let Some(idle) = idle {
                 turnover.test(idle).await;
             }
         });
+    }
+
+    /// Whether an agent before this one has left the checks after this attempt unfinished, or failing.
+    pub fn is_unchecked(&self, token: u64) -> bool {
+        self.checks.are_there(When::After) && self.note(token).exists()
+    }
+
+    fn note(&self, token: u64) -> PathBuf {
+        self.attempts.dir(token).join(CHECKING)
+    }
+
+    async fn check_after(&self, token: u64, about: About) {
+        let (note, began) = (self.note(token), Instant::now());
+        let input = File::open(&note).ok().map(Arc::new);
+        let is_held = |note: &Arc<File>| matches!(note.try_lock(), Err(TryLockError::WouldBlock));
+        while input.as_ref().is_some_and(is_held) && began.elapsed() < checks::LIMIT {
+            tokio::time::sleep(LOOK).await;
+        }
+        let has_passed = self.check(When::After, About { input, ..about }).await.is_ok();
+        let mut state = self.lock();
+        if !has_passed && state.failure.is_some() {
+            state.failed_after.push(note);
+        } else {
+            drop(state);
+            let _ = fs::remove_file(note);
+        }
     }
 
     /// Runs the site's checks, and notes what failed. An error is for the job that waits.
@@ -225,8 +266,10 @@ impl Turnover {
     /// Notes what is on the GPUs before the first job.
     async fn take_stock(&self) {
         let backend = self.backend.clone();
-        let Ok(Ok(all)) = tokio::task::spawn_blocking(move || backend.occupancy()).await else { return };
+        let all = tokio::task::spawn_blocking(move || backend.occupancy()).await;
         let mut state = self.lock();
+        state.has_stock = true;
+        let Ok(Ok(all)) = all else { return };
         for on in all {
             state.judge(&on, None);
             state.strangers.extend(on.pids);
@@ -283,10 +326,13 @@ impl Turnover {
     fn replace(&self, known: Option<&Failure>, failure: Option<Failure>) {
         let mut state = self.lock();
         if known.is_some() && state.failure.as_ref() == known {
-            if failure.is_none() {
-                tracing::info!("the check of this machine that failed passes again");
-            }
             state.failure = failure;
+            if state.failure.is_none() {
+                tracing::info!("the check of this machine that failed passes again");
+                let notes = std::mem::take(&mut state.failed_after);
+                drop(state);
+                notes.into_iter().for_each(|note| _ = fs::remove_file(note));
+            }
         }
     }
 

@@ -12,9 +12,9 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getegid, geteuid};
-use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::inside::Container;
+use super::marked::kill_named;
 use super::record::{self, Containment, is_gone};
 use super::{groups, hidden, limits};
 use crate::kernel_text;
@@ -45,6 +45,11 @@ pub fn separate(containment: &Containment, container: Option<&Container>) -> io:
         Containment::Cgroup(path) => groups::make(path),
         Containment::Weak => Ok(()),
     }
+}
+
+/// The rest of [`separate`], for a process that is init of a new PID namespace already.
+pub fn own_mounts() -> io::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNS).map_err(|errno| no_namespace(errno, setting))
 }
 
 /// The sysctl settings that can forbid namespaces.
@@ -134,7 +139,7 @@ pub fn kill_all(containment: &Containment, group: Option<Pid>) -> Option<i32> {
 }
 
 /// Returns the first one that this process may not kill.
-fn kill_each(pids: &[i32]) -> Option<i32> {
+pub(super) fn kill_each(pids: &[i32]) -> Option<i32> {
     let mut spared = None;
     for pid in pids {
         if kill(Pid::from_raw(*pid), Signal::SIGKILL) == Err(Errno::EPERM) {
@@ -208,7 +213,8 @@ pub fn left() -> Vec<Left> {
     descendants(Pid::this().as_raw()).into_iter().filter_map(look).collect()
 }
 
-fn processes(proc: &str) -> io::Result<Vec<i32>> {
+/// The numbers of all processes.
+pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(proc)? {
         found.extend(entry?.file_name().to_str().and_then(|name| name.parse::<i32>().ok()));
@@ -270,12 +276,6 @@ fn kill_left(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> 
     }
 }
 
-fn kill_named(attempt: &Path) -> Result<(), Remains> {
-    let left = processes_of(attempt).map_err(|_| Remains::Unknown)?;
-    let spared = kill_each(&left).map(Remains::Spared);
-    spared.or(left.first().copied().map(Remains::Killed)).map_or(Ok(()), Err)
-}
-
 /// Called after a search that found nothing. A whole search is noted, since each start of an agent searches again, and
 /// /proc may hide processes by then.
 fn has_seen_all(rank_dir: &Path) -> Result<(), Remains> {
@@ -295,55 +295,6 @@ fn has_seen_all(rank_dir: &Path) -> Result<(), Remains> {
 /// The variable that names an attempt's directory, which is unique among all agents of a machine; a token is not.
 pub const ATTEMPT_DIR: &str = "ARES_ATTEMPT_DIR";
 
-/// Base of the real-time CPU limits that mark an attempt's processes, in microseconds: 127 years, which no process
-/// reaches. Each attempt adds its own number, and every descendant of its ranks inherits the limit.
-const MARK: u64 = 4_000_000_000_000_000;
-
-fn mark_of(attempt: &str) -> u64 {
-    MARK + u64::from(crc32fast::hash(attempt.as_bytes()))
-}
-
-/// Marks the rank's process where no namespace holds its descendants: a daemon that clears its environment, and a
-/// process that leaves the control group, keep this limit.
-pub fn mark(env: &[(String, String)]) {
-    if let Some((_, attempt)) = env.iter().find(|(name, _)| name == ATTEMPT_DIR) {
-        let mark = Some(mark_of(attempt));
-        let _ = setrlimit(Resource::Rttime, Rlimit { current: mark, maximum: mark });
-    }
-}
-
-fn is_marked(limits: &str, mark: u64) -> bool {
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max realtime timeout"));
-    line.and_then(|line| line.split_ascii_whitespace().nth(1)?.parse().ok()) == Some(mark)
-}
-
-/// Processes whose environment or limits name the attempt: what a killed shim without a namespace left behind.
-fn processes_of(attempt: &Path) -> io::Result<Vec<i32>> {
-    let attempt = fs::read_to_string(attempt.join(record::PLACE)).unwrap_or_else(|_| attempt.display().to_string());
-    let wanted = format!("{ATTEMPT_DIR}={attempt}");
-    let mut found = Vec::new();
-    let mark = mark_of(&attempt);
-    for pid in processes(record::PROC)? {
-        match fs::read_to_string(format!("/proc/{pid}/limits")) {
-            Ok(limits) if is_marked(&limits, mark) => {
-                found.push(pid);
-                continue;
-            }
-            Ok(_) => {}
-            Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::PermissionDenied => {}
-            Err(error) => return Err(error),
-        }
-        match fs::read(format!("/proc/{pid}/environ")) {
-            Ok(environ) if environ.split(|byte| *byte == 0).any(|entry| entry == wanted.as_bytes()) => found.push(pid),
-            Ok(_) => {}
-            // An agent that may not read another user's processes did not start them.
-            Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::PermissionDenied => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(found)
-}
-
 /// Whether this process may make groups (v2) below this one, and kill them as a whole.
 pub fn may_kill_in(base: &Path) -> bool {
     let probe = base.join(format!("ares-probe-{}", std::process::id()));
@@ -360,21 +311,6 @@ mod tests {
     fn without_proc_no_process_is_taken_for_gone() {
         let empty = tempfile::tempdir().unwrap();
         assert!(processes(empty.path().to_str().unwrap()).is_err());
-    }
-
-    #[test]
-    fn processes_are_found_after_their_directory_was_renamed() {
-        let (dir, former) = (tempfile::tempdir().unwrap(), format!("/former/{}", std::process::id()));
-        let mut left = std::process::Command::new("sleep").arg("60").env(ATTEMPT_DIR, &former).spawn().unwrap();
-        fs::write(dir.path().join(record::PLACE), former).unwrap();
-        // Its environment is shown once it has become its program.
-        let is_found = (0..1_000).any(|_| {
-            std::thread::sleep(std::time::Duration::from_millis(10));
-            processes_of(dir.path()).unwrap() == [left.id() as i32]
-        });
-        left.kill().unwrap();
-        left.wait().unwrap();
-        assert!(is_found);
     }
 
     #[test]

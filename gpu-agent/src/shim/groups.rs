@@ -92,6 +92,9 @@ pub fn make(path: &Path) -> io::Result<()> {
 
 /// Removes a group without processes, and the groups that a job made below it.
 pub fn remove(path: &Path) {
+    if fs::remove_dir(path).is_ok() {
+        return;
+    }
     for entry in fs::read_dir(path).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             remove(&entry.path());

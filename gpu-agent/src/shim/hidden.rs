@@ -7,11 +7,12 @@ use nix::unistd::{getegid, getgroups};
 use rustix::thread::{CapabilitySet, capabilities};
 
 use super::record::PROC;
+use crate::kernel_text;
 
 /// True also if that can't be found out.
 pub fn are_some() -> bool {
-    let Ok(mounts) = fs::read(format!("{PROC}/self/mounts")) else { return true };
-    let Some(Hiding { but_from }) = Hiding::of(&String::from_utf8_lossy(&mounts)) else { return false };
+    let Ok(mounts) = kernel_text::read(format!("{PROC}/self/mounts")) else { return true };
+    let Some(Hiding { but_from }) = Hiding::of(&mounts) else { return false };
     let groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
     let is_member = groups.map(|group| group.as_raw()).any(|group| Some(group) == but_from);
     let may_trace = capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::SYS_PTRACE));

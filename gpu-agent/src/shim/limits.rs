@@ -27,10 +27,8 @@ pub fn set_up(limits: &Limits, cpus: &[u32], rank_dir: &Path) -> Vec<Group> {
 
 /// Removes the rank's groups, which have no processes any more.
 pub fn dissolve(rank_dir: &Path) {
-    let noted = rank_dir.join(GROUPS);
-    let Ok(text) = fs::read_to_string(&noted) else { return };
+    let Ok(text) = fs::read_to_string(rank_dir.join(GROUPS)) else { return };
     text.lines().for_each(|path| groups::remove(Path::new(path)));
-    let _ = fs::remove_file(noted);
 }
 
 /// A process of one thread that writes 0 into each of these files is in the groups from then on, with all that it starts.

@@ -16,12 +16,14 @@ pub mod cpu_time;
 pub mod descriptors;
 mod devices;
 pub mod file_size;
+pub mod forker;
 mod gauge;
 pub mod glance;
 pub mod groups;
 mod hidden;
 pub mod inside;
 pub mod limits;
+mod marked;
 pub mod memory;
 pub mod output;
 pub mod place;
@@ -30,10 +32,11 @@ pub mod rank;
 mod reap;
 pub mod record;
 mod saving;
-mod single;
+pub mod single;
 mod sinks;
 pub mod space;
 pub mod steps;
+mod title;
 pub mod together;
 pub mod told;
 pub mod watch;
@@ -81,6 +84,7 @@ pub fn main(args: &[OsString]) -> i32 {
     };
     let outcome = match args {
         [flag, kind, holder @ ..] if flag == PROBE => probe(&kind.to_string_lossy(), holder.first()),
+        [flag] if flag == forker::FORKER => forker::main(),
         [flag] if flag == LOOK => look::main(),
         [flag, gpus] if flag == cuda::TEST => return cuda::main(&gpus.to_string_lossy()),
         [flag, dir] if flag == steps::STEP => steps::keeper::main(Path::new(dir)),

@@ -91,6 +91,15 @@ fn copy(reader: &OwnedFd, ends: &OwnedFd, mut log: Log) {
     }
 }
 
+/// Copies what a rank has written last for which no thread was started.
+pub fn copy_rest(reader: &OwnedFd, mut log: Log) {
+    if rustix::io::ioctl_fionread(reader) != Ok(0) {
+        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE);
+        drain(reader, &mut vec![0; CHUNK], |data| log.take(data));
+        log.close();
+    }
+}
+
 /// Hands on what is in the pipe. True = no process can write into it any more.
 pub(super) fn drain(reader: &OwnedFd, buffer: &mut [u8], mut take: impl FnMut(&[u8])) -> bool {
     for _ in 0..IN_A_ROW {

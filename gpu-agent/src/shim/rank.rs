@@ -21,7 +21,7 @@ use rustix::process::{chdir, ioctl_tiocsctty};
 use super::attached::{self, Sinks};
 use super::inside::{self, Container};
 use super::record::{Containment, Group, Spec};
-use super::{command, contain, core_dumps, descriptors, limits, memory, output, place, sinks};
+use super::{command, contain, core_dumps, descriptors, limits, marked, memory, output, place, sinks};
 
 /// Why a rank could not be started, and whether the job or the node is at fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -341,7 +341,7 @@ impl Child<'_> {
             }
         }
         if !matches!(self.spec.containment, Containment::PidNamespace { .. }) {
-            contain::mark(&self.spec.env);
+            marked::mark(&self.spec.env);
         }
         if let Some(cpus) = &self.cpus {
             // Fails where it is not permitted, or the cpuset lacks these CPUs: the rank then runs unpinned.

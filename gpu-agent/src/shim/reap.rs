@@ -1,7 +1,7 @@
 //! The ends of a process's children, and of orphans below it.
 
 use nix::errno::Errno;
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
 
 use super::record::Exit;
@@ -28,4 +28,9 @@ pub fn reap() -> nix::Result<Reaped> {
             Err(errno) => Err(errno),
         };
     }
+}
+
+/// Whether any is left, ended or not.
+pub fn has_children() -> bool {
+    waitid(Id::All, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT) != Err(Errno::ECHILD)
 }

@@ -482,12 +482,13 @@ impl Ended {
     /// Writes into the reserved room, if there is any, and syncs.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join(EXIT);
-        let bytes = serde_json::to_vec(self)?;
+        let mut bytes = serde_json::to_vec(self)?;
+        // Blanks cost less than to shorten the file.
+        bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(path.with_extension(FRESH))?;
         file.write_all_at(&bytes, 0)?;
-        file.set_len(bytes.len() as u64)?;
         settle(&path, &file, true)
     }
 
@@ -523,7 +524,13 @@ pub fn settle(path: &Path, file: &File, sync: bool) -> io::Result<()> {
     }
     fs::rename(path.with_extension(FRESH), path)?;
     match path.parent() {
-        Some(dir) if sync => File::open(dir)?.sync_all(),
+        Some(dir) if sync => File::open(dir)?.sync_all().map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => io::Error::new(
+                error.kind(),
+                format!("the file system of {} can't sync a directory: use one on a local disk", dir.display()),
+            ),
+            _ => error,
+        }),
         _ => Ok(()),
     }
 }

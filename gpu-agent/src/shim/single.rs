@@ -18,15 +18,15 @@ use super::backstop::{Alarm, Deadline};
 use super::control::{Control, Phase};
 use super::gauge::Gauge;
 use super::inside::Container;
-use super::output::{Log, Output};
+use super::output::{self, Log, Output};
 use super::rank::{self, Answer, Ends, Failure, Sources, Starting};
-use super::reap::{Reaped, reap};
-use super::record::{self, Cause, Ended, Exit, Group, Held, Outcome, Resource, Spec};
+use super::reap::{Reaped, has_children, reap};
+use super::record::{self, Cause, Containment, Ended, Exit, Group, Held, Outcome, Resource, Spec};
 use super::saving::{self, Saving};
 use super::steps::session::Session;
 use super::steps::{self, Steps, terminal};
 use super::watch::{Do, Seen, Watch};
-use super::{contain, limits, memory, sinks, told};
+use super::{contain, file_size, limits, memory, sinks, told};
 use crate::clock::{self, boot_ms, leap, wall_ms};
 
 /// How long the agent waits at most for a rank to run before the launching process returns.
@@ -37,6 +37,8 @@ const OUTPUT_ENDS: Duration = Duration::from_secs(10);
 const RECORD_RETRY: Duration = Duration::from_millis(500);
 /// Most names of processes that outlived a rank's command in its exit record.
 const LEFT_TOLD: usize = 8;
+/// How long a silent rank runs without a thread for its output, in ms.
+const EARLY_MS: u64 = 100;
 const OK: Exit = Exit { code: 0, signal: 0 };
 
 /// What the agent hands to the shim of one rank.
@@ -54,35 +56,41 @@ pub(super) struct Order {
 /// Starts the shim of a rank that is alone on its machine.
 pub(super) fn launch(dir: &Path) -> io::Result<()> {
     let (lock, input) = (take_stdin()?, take_stdout()?);
-    let prepared = Spec::take(dir).and_then(|spec| {
-        let container = Container::of(&spec)?;
-        contain::separate(&spec.containment, container.as_ref()).map(|()| (spec, container))
-    });
-    let (spec, container) = match prepared {
-        Ok(prepared) => prepared,
+    let spec = match Spec::take(dir) {
+        Ok(spec) => spec,
         Err(error) => return record(dir, node_fault("shim", &error)),
     };
-    let order = Order { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container, spec };
+    let order = Order { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
     let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    separate(order, told)?;
+    wait_until_ready(&ready);
+    Ok(())
+}
+
+/// Makes what contains the rank, and forks the process that watches over it.
+pub(super) fn separate(mut order: Order, told: OwnedFd) -> io::Result<()> {
+    let separated = Container::of(&order.spec).and_then(|container| {
+        order.container = container;
+        contain::separate(&order.spec.containment, order.container.as_ref())
+    });
+    if let Err(error) = separated {
+        return record(&order.dir, node_fault("shim", &error));
+    }
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
-        Ok(ForkResult::Parent { .. }) => {
-            drop((told, order));
-            wait_until_ready(&ready);
-            Ok(())
-        }
+        Ok(ForkResult::Parent { .. }) => Ok(()),
         Ok(ForkResult::Child) => {
-            drop(ready);
             std::process::exit(i32::from(watch_over(order, told, Path::new(record::PROC)).is_err()))
         }
-        Err(errno) => record(dir, node_fault("fork", &errno.into())),
+        Err(errno) => record(&order.dir, node_fault("fork", &errno.into())),
     }
 }
 
 /// Returns when the watching process reports that it is ready, or dies. After a limit it returns anyway: the agent must
 /// be able to reach a rank that hangs on the way to its command.
-pub(super) fn wait_until_ready(ready: &OwnedFd) {
-    let _ = poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&AGENT_WAITS));
+/// False after that limit.
+pub fn wait_until_ready(ready: &OwnedFd) -> bool {
+    poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&AGENT_WAITS)).is_ok_and(|closed| closed > 0)
 }
 
 /// The lock arrives as standard input, so it is held without a gap from before this process existed. It moves to
@@ -122,6 +130,10 @@ pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result
     }
 }
 
+fn of_log(error: io::Error) -> Failure {
+    Failure::of_node(format!("the log of its output: {error}"))
+}
+
 /// NAME=VALUE lines that the agent wrote when it opened the barrier.
 fn late_environment(dir: &Path) -> Vec<(String, String)> {
     let text = fs::read_to_string(dir.join(record::GO)).unwrap_or_default();
@@ -132,6 +144,15 @@ fn late_environment(dir: &Path) -> Vec<(String, String)> {
 enum Writer {
     Pipes(Sources),
     Terminal(Box<Session>),
+}
+
+/// A rank that has just started, and has written nothing.
+struct Early {
+    until: u64,
+    reader: OwnedFd,
+    log: Log,
+    /// No process can write into the pipe any more.
+    is_closed: bool,
 }
 
 struct Shim {
@@ -151,13 +172,15 @@ struct Shim {
     input: Option<OwnedFd>,
     container: Option<Container>,
     output: Option<Output>,
+    /// What the thread for the output will need. Many tasks end so soon that they do without.
+    early: Option<Early>,
     /// What copies to files of the user.
     files: Option<(Output, Sender<String>)>,
     /// Set from a stop signal until the processes that save their work have ended.
     saving: Option<Saving>,
     /// Names of processes that were alive when the rank's own process ended.
     left: Vec<String>,
-    /// [`memory::killed`] before the rank's start.
+    /// [`memory::killed`] before the rank's start, where no group counts for the rank.
     killed_before: Option<u64>,
     /// From the rank's start until its end.
     gauge: Option<Gauge>,
@@ -194,10 +217,11 @@ impl Shim {
             input,
             container,
             output: None,
+            early: None,
             files: None,
             saving: None,
             left: Vec::new(),
-            killed_before: memory::killed(),
+            killed_before: None,
             gauge: None,
             steps: Steps::open(dir),
         })
@@ -220,6 +244,7 @@ impl Shim {
                 // What has ended since the look at the page did not end by itself.
                 self.step(self.page())?;
             }
+            self.copy_output_if_due()?;
             for seen in ended {
                 self.step(seen)?;
             }
@@ -232,6 +257,7 @@ impl Shim {
                 at = at.min(boot_ms() + saving::LOOK_MS);
             }
             at = self.gauge.as_ref().and_then(Gauge::next_look).map_or(at, |look| at.min(look));
+            at = self.early.as_ref().map_or(at, |early| at.min(early.until));
             if self.rank.is_none() && self.told.is_some() {
                 self.ready(Phase::Waiting);
             }
@@ -278,7 +304,6 @@ impl Shim {
     }
 
     fn start(&mut self) -> io::Result<()> {
-        let of_log = |error: io::Error| Failure::of_node(format!("the log of its output: {error}"));
         let log = match Log::open(&self.dir.join(record::LOG), self.spec.output_limit) {
             Ok(log) => log,
             Err(error) => return self.fail(of_log(error)),
@@ -291,6 +316,8 @@ impl Shim {
             ));
         }
         let gauge = Gauge::new(limits.mem_mib, &held);
+        self.killed_before =
+            if held.iter().any(|group| group.of == Resource::Memory) { None } else { memory::killed() };
         self.set_alarm(self.deadline.at());
         let started = match self.spec.terminal {
             true => {
@@ -312,6 +339,33 @@ impl Shim {
             contain::kill_all(&self.spec.containment, self.rank);
             return self.fail(Failure::of_node(format!("a thread for its deadline: {error}")));
         }
+        match writer {
+            Writer::Pipes(Sources { log: reader, files: None }) => {
+                file_size::raise();
+                self.early = Some(Early { until: boot_ms() + EARLY_MS, reader, log, is_closed: false });
+                Ok(())
+            }
+            writer => self.copy_output(writer, log),
+        }
+    }
+
+    /// Starts the thread for the output, unless the rank is young and has written nothing.
+    fn copy_output_if_due(&mut self) -> io::Result<()> {
+        let is_due = |early: &mut Early| {
+            let mut pipe = [PollFd::new(&early.reader, PollFlags::IN)];
+            let _ = poll(&mut pipe, Some(&Timespec::default()));
+            early.is_closed = pipe[0].revents().contains(PollFlags::HUP);
+            pipe[0].revents().contains(PollFlags::IN) || boot_ms() >= early.until
+        };
+        match self.early.take_if(is_due) {
+            Some(Early { reader, log, .. }) => {
+                self.copy_output(Writer::Pipes(Sources { log: reader, files: None }), log)
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn copy_output(&mut self, writer: Writer, log: Log) -> io::Result<()> {
         let grace = Duration::from_millis(self.spec.grace_ms);
         let output = match writer {
             Writer::Pipes(Sources { log: reader, files }) => {
@@ -402,6 +456,9 @@ impl Shim {
     /// outcome in the control page. There are no retries if the directory was removed. An outcome held in the page
     /// counts as success, so that the other ranks of the namespace go on.
     fn finish(&mut self, outcome: Outcome) -> io::Result<()> {
+        if let Some(Early { reader, log, .. }) = self.early.take() {
+            output::copy_rest(&reader, log);
+        }
         let (outcome, last_line) = self.measured(outcome);
         contain::dissolve(&self.spec.containment);
         limits::dissolve(&self.dir);
@@ -440,7 +497,7 @@ impl Shim {
     /// Adds what the rank used. Also returns the last line of its log, if memory was short: below its own limit, or on the machine
     /// while it failed.
     fn measured(&mut self, mut outcome: Outcome) -> (Outcome, Option<String>) {
-        let on_machine = || memory::killed()?.checked_sub(self.killed_before?);
+        let on_machine = || self.killed_before.and_then(|before| memory::killed()?.checked_sub(before));
         let Some(gauge) = &mut self.gauge else { return (outcome, None) };
         let killed = gauge.killed().or_else(on_machine);
         let mut last_line = None;
@@ -499,6 +556,9 @@ impl Shim {
         if self.watch.is_in_grace() {
             return Seen::RankEnded(exit);
         }
+        if !has_children() && !matches!(self.spec.containment, Containment::Cgroup(_)) {
+            return Seen::RankEnded(exit);
+        }
         // Steps end with the command, and are nothing that it has left behind.
         let of_steps = self.steps.processes();
         let left = contain::left().into_iter().filter(|left| !of_steps.contains(&left.pid));
@@ -521,6 +581,8 @@ impl Shim {
             PollFd::from_borrowed_fd(self.timer.as_fd(), PollFlags::IN),
         ];
         fds.extend(self.starting.iter().map(|starting| PollFd::new(starting, PollFlags::IN)));
+        let open = self.early.iter().filter(|early| !early.is_closed);
+        fds.extend(open.map(|early| PollFd::new(&early.reader, PollFlags::IN)));
         if self.takes_steps() {
             fds.extend(self.steps.listener().map(|listener| PollFd::new(listener, PollFlags::IN)));
         }

@@ -33,6 +33,7 @@ tests![
     a_shim_that_is_killed_is_told_by_a_registration_and_its_gang_ends,
     what_left_the_process_group_dies_with_its_shim,
     a_damaged_fence_file_is_told,
+    a_shim_is_found_without_its_record,
     a_fence_file_that_was_put_back_costs_no_running_job,
     a_directory_that_was_overwritten_by_an_older_copy_is_told,
     a_job_that_lost_its_directory_is_never_started_beside_itself,
@@ -426,6 +427,18 @@ async fn what_left_the_process_group_dies_with_its_shim() {
     signal(site.shim(107, 0).number, "KILL");
     until("the kernel kills them", || with_argument(&word(107)).is_empty()).await;
     signal(site.agent_pid(), "CONT");
+}
+
+async fn a_shim_is_found_without_its_record() {
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1");
+    run(&mut site, &leader, lease(141), &format!("sleep {}", word(141))).await;
+    site.kill_agent();
+    std::fs::write(site.rank_dir(141, 0).join("pid"), [0; 12]).unwrap();
+    site.start(&leader.addr);
+    assert!(leader.registered(2).await.running[0].started);
+    leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
+    assert_eq!(leader.exits(141).await[0].cause, "STOPPED");
 }
 
 async fn a_damaged_fence_file_is_told() {

@@ -8,7 +8,7 @@ use proto::v1::{DesiredLease, GpuFacts, GpuHealthFact, JobBody};
 use crate::basics::say;
 use crate::leader::{Leader, State, lease};
 use crate::limits::consumed;
-use crate::site::Site;
+use crate::site::{Site, until};
 use crate::tests;
 
 tests![
@@ -16,6 +16,7 @@ tests![
     a_gpu_with_a_passing_trouble_comes_back_by_itself,
     a_gpu_on_which_something_is_left_takes_no_job,
     a_check_that_fails_keeps_jobs_away_until_it_passes,
+    an_agent_that_restarts_skips_no_check,
     a_machine_that_fails_three_users_finds_its_weak_gpu,
     how_a_job_used_its_gpus_is_told_at_its_end,
 ];
@@ -119,6 +120,34 @@ async fn a_check_that_fails_keeps_jobs_away_until_it_passes() {
     leader.until("fit", unfit("OK")).await;
     leader.grant("n1", lease(722), &["true"]);
     assert_eq!(leader.exits(722).await[0].exit.as_ref().unwrap().code, 0);
+}
+
+async fn an_agent_that_restarts_skips_no_check() {
+    let (leader, dir) = (Leader::start().await, tempfile::tempdir().unwrap());
+    let [log, go, end] = ["log", "go", "end"].map(|name| dir.path().join(name).display().to_string());
+    let wait = |file: &str| format!("until test -e {file}; do sleep 0.02; done");
+    let check = format!("echo begins $ARES_JOB_ID >> {log}; {}; echo ends $ARES_JOB_ID >> {log}", wait(&go));
+    write_check(&dir.path().join("after.d/clean"), &check);
+    let (mut site, gpus) = machine(&leader, &[&format!("checks={}", dir.path().display())]).await;
+    let logged = || std::fs::read_to_string(&log).unwrap_or_default();
+    leader.grant("n1", on(&gpus[0], 725), &["true"]);
+    leader.exits(725).await;
+    until("the check runs", || !logged().is_empty()).await;
+    site.kill_agent();
+    site.start(&leader.addr);
+    leader.registered(2).await;
+    leader.grant("n1", on(&gpus[0], 726), &["sh", "-c", &format!("echo runs >> {log}; {}", wait(&end))]);
+    tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+    std::fs::write(go, "").unwrap();
+    until("the next job runs", || logged().contains("runs")).await;
+    assert_eq!(logged(), "begins 725\nends 725\nbegins 725\nends 725\nruns\n");
+
+    let shim = site.shim(726, 0);
+    site.kill_agent();
+    std::fs::write(end, "").unwrap();
+    until("it ends without an agent", || !shim.is_alive()).await;
+    site.start(&leader.addr);
+    until("it is checked, too", || logged().ends_with("runs\nbegins 726\nends 726\n")).await;
 }
 
 async fn a_machine_that_fails_three_users_finds_its_weak_gpu() {

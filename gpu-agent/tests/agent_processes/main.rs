@@ -8,6 +8,7 @@ mod basics;
 mod commands;
 mod containers;
 mod disks;
+mod forker;
 mod frameworks;
 mod frozen;
 mod health;
@@ -63,6 +64,7 @@ fn main() -> ExitCode {
         attached::TESTS,
         leases::TESTS,
         disks::TESTS,
+        forker::TESTS,
         frozen::TESTS,
         hindered::TESTS,
         shared::TESTS,

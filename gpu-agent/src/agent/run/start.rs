@@ -30,6 +30,7 @@ use crate::agent::driver::Driver;
 use crate::agent::enforced::{Enforced, base_v2};
 use crate::agent::fence::{Fence, Found};
 use crate::agent::files::{Files, Lane};
+use crate::agent::forker::Forker;
 use crate::agent::home::{Home, host_name, host_of};
 use crate::agent::identity::{Identity, Joined, Membership, name_of};
 use crate::agent::input::{CLIENT_COMES, Inputs};
@@ -90,6 +91,7 @@ impl Agent {
         let (mut agent, work) = Self::assemble(options, files, lane, directory, machine).await?;
         agent.look_at_gpus().await;
         agent.access.look().await;
+        agent.follow_earlier(&work.attempts);
         agent.start_threads(work)?;
         tokio::spawn(service::look(cpu_seconds));
         let _ = agent.senders.events.send(Event::Tick);
@@ -111,7 +113,8 @@ impl Agent {
         let cluster = Arc::new(Mutex::new(joined.cluster.clone()));
         let inputs = Inputs::new(attempts.clone(), CLIENT_COMES);
         let named = (&*machine.name, tls.is_some());
-        let needs = Needs::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), &options.shim);
+        let forker = Forker::new(&options.shim);
+        let needs = Needs::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), forker.clone());
         if let Err(error) = program::link(&program::dir_beside(attempts.root())) {
             tracing::warn!(%error, "no link to this program was made: jobs find ares only if their PATH has it");
         }
@@ -196,6 +199,7 @@ impl Agent {
             renewal,
             accounts,
             needs,
+            forker,
             access,
             unreached: Unreached::default(),
             containers,
@@ -259,7 +263,7 @@ impl Agent {
             accounts: self.accounts.clone(),
             refusal: self.no_jobs.as_ref().map(|no_jobs| no_jobs.why.clone()),
             access: self.access.clone(),
-            shim: options.shim.clone(),
+            forker: self.forker.clone(),
             containment,
             containers: containers::dir_of(&self.identity.dir),
             enforced,

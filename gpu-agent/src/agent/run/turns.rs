@@ -6,6 +6,7 @@ use std::sync::mpsc as blocking;
 use std::time::Instant;
 
 use super::Agent;
+use crate::agent::attempts::Attempts;
 use crate::agent::core::{Event, Launch};
 use crate::agent::launcher::Order;
 use crate::agent::missing::Lack;
@@ -99,6 +100,21 @@ impl Agent {
             }
             shims.open(token, &variables);
         });
+    }
+
+    /// Begins what follows attempts that ended while no agent ran, or whose checks the agent before has not seen pass.
+    pub(super) fn follow_earlier(&self, attempts: &Attempts) {
+        for token in attempts.tokens().unwrap_or_default() {
+            let over = match self.core.part(token) {
+                Some(part) if part.is_alive() || !part.has_run() => None,
+                Some(part) => Some((part.job_id, part.gpus.clone())),
+                None if !self.turnover.is_unchecked(token) => None,
+                None => attempts.kept(token).ok().map(|kept| (kept.live.job_id, kept.live.gpus)),
+            };
+            if let Some((job_id, gpus)) = over.filter(|(_, gpus)| !gpus.iter().any(|gpu| self.core.uses(gpu))) {
+                self.turnover.follow(Over { token, job_id, gpus, succeeded: None }, Vec::new, &self.lane.handle);
+            }
+        }
     }
 
     /// Begins what follows the end of an attempt, if it has ended.
