@@ -121,7 +121,7 @@ fn known(columns: Option<u16>) -> Option<usize> {
 /// own below.
 fn fitted(mut rows: Vec<Vec<String>>, width: Option<usize>) -> Vec<String> {
     const INDENT: &str = "    ";
-    let width = width.unwrap_or(usize::MAX);
+    let Some(width) = width else { return aligned(&rows) };
     let is_wide = |line: &String| line.chars().count() > width;
     let wide: Vec<bool> = aligned(&rows).iter().map(is_wide).collect();
     let take = |(row, wide): (&mut Vec<String>, &bool)| match wide {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use proto::{Client, Error, v1};
 use tonic::Code;
 
+use crate::connect::calls::named;
 use crate::connect::follow::Follower;
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND, UNAVAILABLE};
 use crate::selectors::JobRef;
@@ -120,7 +121,7 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: Which) -> Result<
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.clone()).unwrap_or_default();
     let at = (which.rank / shape.ranks_per_node.max(1)) as usize;
     let Some(node) = past.nodes.get(at) else { return Ok(None) };
-    let list = async |client: Client| client.list_nodes(v1::ListNodesRequest::default()).await;
+    let list = async |client: Client| client.list_nodes(named([node])).await;
     let nodes = follower.call(job.id, list).await?.nodes;
     let machine = called(nodes, node).ok_or_else(|| {
         Failure::new(NOT_FOUND, format!("node {node}, which has the output of job {}, is no longer known", job.id))

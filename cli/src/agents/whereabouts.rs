@@ -8,6 +8,7 @@ use proto::{Client, v1};
 use serde_json::{Value, json};
 
 use super::source::called;
+use crate::connect::calls::named;
 use crate::connect::shown_user;
 use crate::output;
 use crate::words::moment;
@@ -73,7 +74,7 @@ pub async fn whereabouts(client: &Client, job: &v1::Job) -> Option<Whereabouts> 
         (Some(part), None) => (part.node.clone(), Some(part.address.clone()), job.token),
         (_, Some(last)) => {
             let node = last.nodes.first()?.clone();
-            let nodes = client.list_nodes(v1::ListNodesRequest::default()).await.ok()?.nodes;
+            let nodes = client.list_nodes(named([&node])).await.ok()?.nodes;
             match called(nodes, &node) {
                 Some(machine) => (machine.name, Some(machine.address), last.token),
                 None => (node, None, last.token),

@@ -1,5 +1,6 @@
 //! Calls that several commands make, and what their refusals mean.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -75,4 +76,16 @@ pub async fn ahead_ms(client: &Client, text: &str) -> Result<i64, Error> {
     let theirs = client.status(v1::StatusRequest {}).await?.now_unix_ms;
     // Earlier releases don't send their time.
     Ok(if theirs == 0 { 0 } else { theirs - Timestamp::now().as_millisecond() })
+}
+
+/// Asks for the machines that have or had these names. A replica of the first release answers with all.
+pub fn named<'a>(names: impl IntoIterator<Item = &'a String>) -> v1::ListNodesRequest {
+    let names: BTreeSet<&String> = names.into_iter().collect();
+    v1::ListNodesRequest { names: names.into_iter().cloned().collect(), ..Default::default() }
+}
+
+/// The machines that these jobs are on, and perhaps others. None if they can't be listed: the rest of an output is still useful.
+pub async fn machines_of(client: &Client, jobs: &[v1::Job]) -> Vec<v1::Node> {
+    let request = named(jobs.iter().flat_map(|job| &job.parts).map(|part| &part.node));
+    if request.names.is_empty() { Vec::new() } else { client.list_nodes(request).await.unwrap_or_default().nodes }
 }

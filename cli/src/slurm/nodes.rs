@@ -82,7 +82,9 @@ pub async fn all(client: &Client) -> Result<Vec<v1::Node>, Error> {
     const PAGE: u32 = 500;
     let (mut nodes, mut page) = (Vec::new(), String::new());
     loop {
-        let reply = client.list_nodes(v1::ListNodesRequest { read: read_mode(false), limit: PAGE, page }).await?;
+        let reply = client
+            .list_nodes(v1::ListNodesRequest { read: read_mode(false), limit: PAGE, page, names: Vec::new() })
+            .await?;
         nodes.extend(reply.nodes);
         page = reply.next_page;
         if page.is_empty() {

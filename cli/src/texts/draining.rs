@@ -2,15 +2,12 @@
 
 use proto::{Client, v1};
 
+use crate::connect::calls::machines_of;
 use crate::words::to_come;
 
 /// When the job goes back to the queue, if one of its machines is being drained.
 pub async fn told(client: &Client, job: &v1::Job) -> Option<String> {
-    if job.parts.is_empty() {
-        return None;
-    }
-    // Without the list of machines the rest of the output is still useful.
-    let nodes = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
+    let nodes = machines_of(client, std::slice::from_ref(job)).await;
     leaves(job, &nodes, jiff::Timestamp::now().as_millisecond())
 }
 

@@ -2,15 +2,13 @@
 
 use proto::{Client, v1};
 
+use crate::connect::calls::machines_of;
+
 const RESOURCES: [&str; 3] = ["memory", "cores", "devices"];
 
 /// A text for each machine of the job.
 pub async fn told(client: &Client, job: &v1::Job) -> Vec<String> {
-    if job.parts.is_empty() {
-        return Vec::new();
-    }
-    // Without the list of machines the rest of the output is still useful.
-    let nodes = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
+    let nodes = machines_of(client, std::slice::from_ref(job)).await;
     let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);
     nodes.iter().filter(is_its).filter_map(means).collect()
 }

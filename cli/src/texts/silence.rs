@@ -4,22 +4,15 @@ use std::collections::BTreeMap;
 
 use proto::{Client, v1};
 
+use crate::connect::calls::machines_of;
 use crate::words::span;
 
 /// Silent machines, and for how many ms, if the answering replica knows.
 pub type Silent = BTreeMap<String, Option<u64>>;
 
-/// The silent machines. Asks the cluster only if one of these jobs is on a machine.
+/// The silent machines among those of these jobs.
 pub async fn machines(client: &Client, jobs: &[v1::Job]) -> Silent {
-    silent(&nodes(client, jobs).await)
-}
-
-async fn nodes(client: &Client, jobs: &[v1::Job]) -> Vec<v1::Node> {
-    if jobs.iter().all(|job| job.parts.is_empty()) {
-        return Vec::new();
-    }
-    // Without the list of machines the rest of the output is still useful.
-    client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes
+    silent(&machines_of(client, jobs).await)
 }
 
 fn silent(nodes: &[v1::Node]) -> Silent {
@@ -29,7 +22,7 @@ fn silent(nodes: &[v1::Node]) -> Silent {
 
 /// Lines of `ares show`: the job's silent machines, and the remarks of its machines' agents.
 pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(&'static str, String)> {
-    let nodes = nodes(client, std::slice::from_ref(job)).await;
+    let nodes = machines_of(client, std::slice::from_ref(job)).await;
     let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);
     let remarks = nodes.iter().filter(is_its).filter(|node| !node.remark.is_empty());
     let remarks = remarks.map(|node| ("Machine", format!("{}: {}", node.name, node.remark)));

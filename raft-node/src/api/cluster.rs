@@ -148,7 +148,8 @@ impl v1::cluster_server::Cluster for Api {
         }
         self.ask_for_silence().await;
         let state = self.read(mode).await?;
-        let v1::ListNodesRequest { limit, page, .. } = request.into_inner();
+        let v1::ListNodesRequest { limit, page, names, .. } = request.into_inner();
+        let mut names: BTreeSet<&str> = names.iter().map(String::as_str).collect();
         let limit = if limit == 0 { usize::MAX } else { limit as usize };
         let after = match page.as_str() {
             "" => Bound::Unbounded,
@@ -158,10 +159,17 @@ impl v1::cluster_server::Cluster for Api {
         };
         let silent = self.unheard(&state);
         let hidden = hidden(&state, &silent);
-        let mut left = state.nodes.range((after, Bound::Unbounded)).filter(|(id, _)| !hidden.contains(id)).peekable();
+        let renamed: Vec<(NodeId, NodeId)> = renamed(&state, &hidden).into_iter().collect();
+        for (old, new) in &renamed {
+            if names.contains(state.node_name(*old)) {
+                names.insert(state.node_name(*new));
+            }
+        }
+        let shown = state.nodes.range((after, Bound::Unbounded)).filter(|(id, _)| !hidden.contains(id));
+        let mut left = shown.filter(|(_, node)| names.is_empty() || names.contains(&*node.value.name)).peekable();
         let mut nodes: Vec<v1::Node> =
             left.by_ref().take(limit).map(|(id, node)| self.node(&state, *id, node, silent.contains(id))).collect();
-        for (old, new) in renamed(&state, &hidden) {
+        for (old, new) in renamed {
             if let Ok(at) = nodes.binary_search_by_key(&new.0, |node| node.id) {
                 nodes[at].former_names.push(state.node_name(old).to_owned());
             }

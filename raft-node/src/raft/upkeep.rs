@@ -364,8 +364,8 @@ pub async fn note_members(raft: Raft, home: Arc<Home>) {
     let mut metrics = raft.metrics();
     loop {
         let changed = metrics.wait_until(|metrics| {
-            let members = members_of(metrics);
-            !members.is_empty() && members != noted
+            let members = || metrics.committed_membership_config.membership().nodes();
+            members().next().is_some() && !members().eq(noted.iter())
         });
         let Ok(changed) = changed.await else { return };
         noted = members_of(&changed);

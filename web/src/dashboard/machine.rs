@@ -23,7 +23,7 @@ pub(super) async fn view(visit: &Visit<'_>, overview: &v1::Overview, name: &str)
     let machine = overview.machines.iter().find(|machine| machine.name == name).ok_or_else(missing)?;
     // Pages of machines go by their ids.
     let page = machine.id.checked_sub(1).map(|before| before.to_string()).unwrap_or_default();
-    let request = &v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: 1, page };
+    let request = &v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: 1, page, names: Vec::new() };
     let reply =
         visit.calls.read(|calls: Calls| async move { calls.cluster().list_nodes(request.clone()).await }).await?;
     let node = reply.nodes.iter().find(|node| node.id == machine.id).ok_or_else(missing)?;
