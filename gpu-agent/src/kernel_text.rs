@@ -1,12 +1,15 @@
 //! Reads what the kernel tells as text. The names of processes, mounts and groups in it are any bytes: a name may be in
 //! Latin-1, or cut within a letter. One such name must not hide the rest of the file.
 
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
-use std::{fs, io};
 
 /// Bytes that are no UTF-8 become U+FFFD.
 pub fn read(path: impl AsRef<Path>) -> io::Result<String> {
-    let bytes = fs::read(path)?;
+    // These files tell no size, for which `fs::read` would ask; it would then read them in many small parts.
+    let mut bytes = Vec::with_capacity(1_024);
+    File::open(path)?.take(u64::MAX).read_to_end(&mut bytes)?;
     Ok(String::from_utf8(bytes).unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
 }
 

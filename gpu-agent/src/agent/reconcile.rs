@@ -1,7 +1,7 @@
 //! Compares what the leader wants with what runs here: a pure function of the whole desired set and the whole actual
 //! state. It is called again after every change, so a step that was not possible yet is found again.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use proto::v1::DesiredLease;
 
@@ -29,9 +29,10 @@ pub enum Step {
 /// settled ones, which never start again.
 pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: impl Fn(u64) -> bool) -> Vec<Step> {
     let mut steps = Vec::new();
-    let wanted: BTreeSet<u64> = desired.iter().map(|lease| lease.token).collect();
+    let mut wanted: Vec<u64> = desired.iter().map(|lease| lease.token).collect();
+    wanted.sort_unstable();
     for (token, part) in actual {
-        if !wanted.contains(token) {
+        if wanted.binary_search(token).is_err() {
             stop(&mut steps, *token, part, (SIGTERM, part.grace_ms));
         }
     }

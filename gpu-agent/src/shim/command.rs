@@ -55,8 +55,8 @@ pub fn why(argv: &[String], errno: Errno, node: &str) -> Option<String> {
 
 /// True for a `#!/usr/bin/env python3` script with a Windows line end: the kernel starts `env`, which then looks for a
 /// program whose name ends in a carriage return.
-pub fn names_no_program(program: &str) -> bool {
-    let Some(line) = find(program).and_then(|path| first_line(&path)) else { return false };
+pub fn names_no_program(program: &Path) -> bool {
+    let Some(line) = first_line(program) else { return false };
     ends_in_return(&line) && interpreter(&line).is_some_and(|named| named.ends_with("env"))
 }
 
@@ -78,7 +78,8 @@ fn sets_variable(word: &str) -> bool {
     word.split_once('=').is_some_and(|(name, _)| is_name(name))
 }
 
-fn find(program: &str) -> Option<PathBuf> {
+/// By this process's PATH and directory.
+pub fn find(program: &str) -> Option<PathBuf> {
     find_in(program, &std::env::var_os("PATH").unwrap_or_default(), Path::new(""))
 }
 
@@ -93,7 +94,7 @@ pub fn find_in(program: &str, path: &OsStr, cwd: &Path) -> Option<PathBuf> {
 /// The first line without its line end, as far as the kernel reads it.
 pub fn first_line(path: &Path) -> Option<Vec<u8>> {
     let is_file = fs::metadata(path).is_ok_and(|meta| meta.is_file());
-    let mut start = Vec::new();
+    let mut start = Vec::with_capacity(LINE as usize);
     File::open(path).ok().filter(|_| is_file)?.take(LINE).read_to_end(&mut start).ok()?;
     start.split(|byte| *byte == b'\n').next().map(<[u8]>::to_vec)
 }

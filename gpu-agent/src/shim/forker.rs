@@ -20,6 +20,7 @@ use super::record::{self, Containment, Spec};
 use super::single::{self, Order, node_fault, take_stdin};
 use super::title::Title;
 use crate::agent::look::Question;
+use crate::clock;
 
 /// Its only argument. Its standard input is a socket of packets; it sends one when it is ready.
 pub const FORKER: &str = "--forker";
@@ -52,6 +53,8 @@ pub(super) fn main() -> io::Result<()> {
     let namespace = File::open("/proc/self/ns/pid").ok().filter(|own| setns(own, CloneFlags::CLONE_NEWPID).is_ok());
     let words = words.into_iter().filter(|word| word != FORKER).collect();
     let forker = Forker { socket: take_stdin()?, title, words, namespace };
+    // Found once for all its forks.
+    clock::ahead_ms();
     on_child(SigHandler::SigIgn)?;
     send(&forker.socket, b"ready", SendFlags::NOSIGNAL)?;
     let mut packet = vec![0; REQUEST];

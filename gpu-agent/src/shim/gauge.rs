@@ -4,8 +4,6 @@
 //! it, and the others go on. Without such a group the shim adds up the processes and does the same itself. Neither number has
 //! the kernel's cache of files, which gives way to what processes need.
 
-use std::fs;
-
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::time::TimeValLike;
@@ -124,19 +122,19 @@ impl Gauge {
 
 /// Reads a number of one of the group's files.
 fn number(group: &Group, file: &str, name: &str) -> Option<u64> {
-    field(&fs::read_to_string(group.path.join(file)).ok()?, name)
+    field(&kernel_text::read(group.path.join(file)).ok()?, name)
 }
 
 pub(super) fn in_use(group: &Group) -> u64 {
     let names = if group.is_v2 { ["anon", "shmem"] } else { ["total_rss", "total_shmem"] };
-    let stat = fs::read_to_string(group.path.join("memory.stat")).unwrap_or_default();
+    let stat = kernel_text::read(group.path.join("memory.stat")).unwrap_or_default();
     names.iter().filter_map(|name| field(&stat, name)).sum()
 }
 
 /// Most bytes that the group had at any time, with its part of the kernel's cache.
 pub(super) fn most(group: &Group) -> Option<u64> {
     let file = if group.is_v2 { "memory.peak" } else { "memory.max_usage_in_bytes" };
-    fs::read_to_string(group.path.join(file)).ok()?.trim().parse().ok()
+    kernel_text::read(group.path.join(file)).ok()?.trim().parse().ok()
 }
 
 fn killed(group: &Group) -> Option<u64> {
@@ -201,6 +199,8 @@ fn field(text: &str, name: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     /// A copy of a group's files.

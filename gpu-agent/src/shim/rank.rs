@@ -7,14 +7,16 @@ use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::fchown;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::prctl;
 use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
-use nix::unistd::{ForkResult, Gid, Pid, Uid, execvpe, fork, getppid, setgid, setgroups, setsid, setuid};
+use nix::unistd::{ForkResult, Gid, Pid, Uid, execve, execvpe, fork, getppid, setgid, setgroups, setsid, setuid};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{chdir, ioctl_tiocsctty};
 
@@ -269,11 +271,12 @@ impl Child<'_> {
         unsafe { std::env::set_var("PATH", env.get("PATH").map_or("", String::as_str)) };
         let env: Vec<CString> =
             env.into_iter().filter_map(|(name, value)| CString::new(format!("{name}={value}")).ok()).collect();
-        let run = match command::names_no_program(&self.spec.argv[0]) {
+        let found = command::find(&self.spec.argv[0]);
+        let run = match found.as_deref().is_some_and(command::names_no_program) {
             true => Err(Errno::ENOENT),
             false => {
                 sinks.take_output();
-                self.execute(&env)
+                self.execute(found, &env)
             }
         };
         run.map_err(|errno| {
@@ -283,8 +286,13 @@ impl Child<'_> {
         })
     }
 
-    /// Returns only on failure.
-    fn execute(&self, env: &[CString]) -> nix::Result<Infallible> {
+    /// Returns only on failure. `found`: the first file of the command's name in PATH.
+    fn execute(&self, found: Option<PathBuf>, env: &[CString]) -> nix::Result<Infallible> {
+        let found = found.filter(|_| self.script.is_none());
+        if let Some(Ok(path)) = found.map(|path| CString::new(path.into_os_string().into_vec())) {
+            // Each directory that execvpe tries in vain costs half an exec.
+            let _ = execve(&path, &self.image.argv, env);
+        }
         let program = attached::program(self.script.as_ref(), &self.image.argv[0]);
         let script = self.script.as_ref();
         if let Some(argv) = script.and_then(|script| attached::by_interpreter(script, &program, &self.image.argv)) {

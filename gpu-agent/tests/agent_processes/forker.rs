@@ -28,7 +28,9 @@ async fn a_forker_that_is_killed_or_stopped_costs_no_job() {
     leader.grant("n1", lease(961), &["sleep", &word(961)]);
     leader.started(961).await;
     let Some(first) = forker_of(&site) else {
-        eprintln!("SKIPPED: a_forker_that_is_killed_or_stopped_costs_no_job: this kernel lets no process change its command line");
+        eprintln!(
+            "SKIPPED: a_forker_that_is_killed_or_stopped_costs_no_job: this kernel lets no process change its command line"
+        );
         return leader.change("n1", Vec::clear);
     };
     let shim = site.shim(961, 0);
