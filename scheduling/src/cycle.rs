@@ -249,6 +249,7 @@ impl Brief {
             starts_in_ms: None,
             fits_ms: None,
             may_end: false,
+            in_guarantee: false,
         };
         let busy = Reason::GpusBusy { needs, ready: 0, best: Best::default(), unhealthy: 0, away: Away::default() };
         Self { busy: Arc::new(busy), kept: Arc::new(kept) }

@@ -106,7 +106,7 @@ impl<'a> Earlier<'a> {
         let rival = state.tenant_chain(job.tenant).take_while(|(id, _)| !of_first.contains(id)).last();
         let why = match rival {
             _ if is_within(state, first) && !is_within(state, job) => "it uses less than it is guaranteed",
-            _ if memory.is_promised(id) => "GPUs idle for its job already",
+            _ if memory.is_promised(id) => "GPUs have begun to idle for its job, and machines stay kept for it",
             Some((_, rival)) if uses_less_now(state, tenant, rival) => {
                 "for its weight it uses less now, which counts more than past use"
             }
@@ -149,7 +149,7 @@ impl<'a> Earlier<'a> {
             () if first.spec.priority > job.spec.priority => "its priority is higher",
             () if first.spec.nice() < job.spec.nice() => "its --nice is lower",
             () if is_late || state.meta.settings.planning.order == OrderBy::Fifo => return None,
-            () if memory.is_firm(id) => "GPUs idle for it already",
+            () if memory.is_firm(id) => "GPUs have begun to idle for it, and machines stay kept for it",
             () if is_within(state, first) && !is_within(state, job) => "it is within a guarantee",
             () if job.spec.limit_ms == 0 && memory.is_told(id) => {
                 "its start is planned, and this job has no time limit"

@@ -14,6 +14,7 @@ use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use crate::holding;
+use crate::obstacles::id_of;
 use crate::outlook::Look;
 use crate::owed::is_owed;
 use crate::reason::{Reason, span};
@@ -127,7 +128,9 @@ impl<'a> Waiting<'a> {
             _ if !is_owed(state, (self.job.tenant, self.shape), &coming) => {
                 "its jobs that go first take what is left of that".to_owned()
             }
-            Reason::Reserved { job, .. } => format!("what is free is kept for job {job}, which goes first"),
+            Reason::Reserved { job, in_guarantee: false, .. } => {
+                format!("what is free is kept for job {job}, which goes first")
+            }
             _ if let Some(first) = self.look.behind => format!("that room is kept for job {first}, which goes first"),
             _ if state.meta.settings.planning.preemptions == 0 => {
                 "preemption is off; an operator can turn it on: ares policy set --preemptions 3".to_owned()
@@ -191,7 +194,7 @@ impl<'a> Waiting<'a> {
             }
             Protection::Decided(_) | Protection::Gone => "should have ended, and has not gone yet".to_owned(),
         };
-        Some(format!("job {id} on {name} {why}"))
+        Some(format!("job {} on {name} {why}", id_of(state, id)))
     }
 
     /// The machines in service that could run the job on what is guaranteed.

@@ -10,7 +10,6 @@ use statemachine::record::{Job, Lease, NodeAdmin};
 use statemachine::settings::OrderBy;
 use statemachine::{JobId, NodeId, Token};
 
-use crate::earlier::is_within;
 use crate::entitled::Waiting;
 use crate::holding::{ENDLESS_MS, told_end_ms};
 use crate::line::has_fewer;
@@ -79,7 +78,10 @@ impl Waiting<'_> {
     fn ground(&self, token: Token, first: &Job, borrowed: &Borrowed) -> String {
         let (state, job) = (self.state, self.job);
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
-        let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair && !is_within(state, job));
+        if let Some(kept_for) = self.look.behind.filter(|_| first.tenant != job.tenant) {
+            return format!(": only jobs of this one's tenant wait behind job {kept_for}");
+        }
+        let guarantor = borrowed.guarantor(state, token, job.tenant).filter(|_| is_fair);
         if let Some(tenant) = guarantor {
             return format!(", probably since it started within the guarantee of {tenant}");
         }
@@ -90,7 +92,7 @@ impl Waiting<'_> {
             None if first.spec.priority > job.spec.priority => return ": its priority is higher".to_owned(),
             None if first.spec.nice() < job.spec.nice() => return ": its --nice is lower".to_owned(),
             _ if is_smaller => "it asks for less, and found room that was not kept for this job",
-            Some(_) => "its tenant had the turn then, or was within its guarantee",
+            Some(_) => "its tenant had the turn then, or it found room when this job could not start",
             None if is_fair && has_fewer(state, first, job) => "its user has fewer jobs running",
             None if is_fair => "it had waited longer for its likely run time, or its user had fewer jobs running then",
             None => "it found room that was not kept for this job",

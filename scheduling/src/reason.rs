@@ -128,6 +128,8 @@ pub enum Reason {
         fits_ms: Option<u64>,
         /// `job` may end this one, so that a time limit does not help.
         may_end: bool,
+        /// No machines are kept from it, but room within its tenant's guarantee.
+        in_guarantee: bool,
     },
     /// What is free is set aside by a reservation. With a time limit of `fits_ms` or less, the job would start now: it ends
     /// before the reservation begins, and before machines are kept for another job.

@@ -9,6 +9,7 @@ use statemachine::record::Lease;
 use statemachine::{State, TaskKey, Token};
 
 use crate::cache::Cache;
+use crate::obstacles::id_of;
 use crate::outcome::PlannedStart;
 use crate::outlook::{Known, Look, STEPS};
 use crate::reason::span;
@@ -73,7 +74,7 @@ impl Reprieve {
             };
             let least_ms = until_ms.saturating_sub(lease.started_ms.unwrap_or(lease.granted_ms));
             let safe = format!("it {made}is safe until its attempt has run {}", span(least_ms));
-            format!("job {} makes room for it in {}: {safe}", lease.task.job, span(self.in_ms(state)))
+            format!("job {} makes room for it in {}: {safe}", id_of(state, lease.task.job), span(self.in_ms(state)))
         };
         self.safe(state).take(NAMED).map(told).collect()
     }

@@ -2,12 +2,12 @@
 //! its backoff is over. Meanwhile later jobs would take the GPUs that it has left, and it could wait for hours behind them. So
 //! these are kept until it is back; then the order decides. Its room within its tenant's guarantee is kept for longer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::Amounts;
 use statemachine::command::PlacePart;
 use statemachine::record::{Job, Part, PartState};
-use statemachine::state::TimerKind;
+use statemachine::state::{QueueKey, TimerKind};
 use statemachine::{NodeId, State, TaskKey};
 
 use crate::cycle::Cycle;
@@ -21,6 +21,8 @@ use crate::preempt::types_of;
 const BACK_WITHIN_MS: u64 = 600_000;
 /// The same for a backoff. It is longer only if many attempts in a row have failed, and then the next one may, too.
 const BACKOFF_MS: u64 = 10_000;
+/// Waiting jobs of a tenant among which those are looked for that are back.
+const OLDEST: usize = 16;
 /// Most timers that are looked at.
 const TIMERS: usize = 4_096;
 
@@ -68,13 +70,19 @@ fn again(part: &Part) -> PlacePart {
 }
 
 impl Cycle<'_> {
-    /// Goes on keeping room within the guarantee for such tasks that are back, whichever job of their tenant is first in the order.
+    /// Keeps room within the guarantee for such tasks that are back, whichever job of their tenant is first in the order.
     pub(crate) fn keep_for_returned(&mut self) {
         let state = self.machines.state;
         if self.machines.hasty || self.starts_per_pool == 0 {
             return;
         }
-        for task in self.memory.clone().planned.iter().copied().map(TaskKey::only) {
+        let mut tasks: BTreeSet<TaskKey> = self.memory.planned.iter().copied().map(TaskKey::only).collect();
+        // A new leader remembers none. Such a job has run, so it is among the oldest.
+        for (tenant, _) in state.tenants.iter().filter(|(_, tenant)| !tenant.policy.guaranteed.is_empty()) {
+            let keys = state.index.queue.range(QueueKey::first_of(*tenant)..).map(|(key, ())| key);
+            tasks.extend(keys.take_while(|key| key.tenant == *tenant).take(OLDEST).map(|key| key.task));
+        }
+        for task in tasks {
             let Some((job, Some(_))) = waiting_task(state, task) else { continue };
             let shape = self.shape_of(&job.spec);
             let first = First::staying(state, (task, job, shape), None, &BTreeMap::new());

@@ -93,7 +93,14 @@ impl<'a> Cycle<'a> {
         }
         let needs = needs_of(state, shape, self.cache.fleet.allowed(shape));
         let starts_in_ms = first.start_ms.map(|start_ms| start_ms.saturating_sub(state.meta.clock_ms));
-        Arc::new(Reason::Reserved { needs, job: first.job, starts_in_ms, fits_ms: None, may_end: false })
+        Arc::new(Reason::Reserved {
+            needs,
+            job: first.job,
+            starts_in_ms,
+            fits_ms: None,
+            may_end: false,
+            in_guarantee: true,
+        })
     }
 
     /// Why the machines of the job's reservation could never run it, if that has not begun.
@@ -160,7 +167,14 @@ impl<'a> Cycle<'a> {
         let first = self.barred(bar).find(|kept| kept.parts.iter().any(has_room)).or_else(|| self.barred(bar).next());
         let Some(first) = first else { return Arc::new(Reason::Soon) };
         let starts_in_ms = first.known_start_ms().map(|start| start.saturating_sub(now_ms));
-        Arc::new(Reason::Reserved { needs, job: first.task.job, starts_in_ms, fits_ms, may_end: false })
+        Arc::new(Reason::Reserved {
+            needs,
+            job: first.task.job,
+            starts_in_ms,
+            fits_ms,
+            may_end: false,
+            in_guarantee: false,
+        })
     }
 
     /// By which time a job of this shape must have ended to start now, if it has no room at this bar: the last of those from

@@ -159,7 +159,8 @@ pub fn why_after(
         assumes.push(format!("it has waited for {days} days or more: only older jobs of its tenant go before it"));
     }
     if let Some(more) = holders.len().checked_sub(HOLDERS).filter(|more| *more > 0) {
-        assumes.push(format!("{more} more jobs have what it waits for, beside the {HOLDERS} that are named"));
+        let have = if more == 1 { "job has" } else { "jobs have" };
+        assumes.push(format!("{more} more {have} what it waits for, beside the {HOLDERS} that are named"));
     }
     let untold = || (ends_with_time && !is_outranked).then(|| untold(&look)).flatten();
     assumes.extend(behind(state, &look, &holders).or_else(untold));
@@ -426,8 +427,9 @@ fn assumptions(
     let endless = holders.iter().filter(|holder| holder.ends_ms.is_none() && !holder.waits);
     let endless = endless.map(|holder| holder.job).collect::<BTreeSet<_>>().len();
     if endless > 0 && look.start.as_ref().is_some_and(|start| start.known_start_ms().is_none()) {
+        let have = if endless == 1 { "has" } else { "have" };
         assumes.push(format!(
-            "no latest start can be told: {endless} of its holders have no time limit, or should have ended"
+            "no latest start can be told: {endless} of its holders {have} no time limit, or should have ended"
         ));
     }
     assumes

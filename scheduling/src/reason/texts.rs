@@ -90,8 +90,9 @@ impl fmt::Display for Reason {
                 }
                 write_away(f, *away)
             }
-            Reason::Reserved { needs, job, starts_in_ms, fits_ms, may_end } => {
-                write!(f, "needs {needs}; what is free is kept for job {job}, ")?;
+            Reason::Reserved { needs, job, starts_in_ms, fits_ms, may_end, in_guarantee } => {
+                let kept = if *in_guarantee { "what is left of its tenant's guarantee" } else { "what is free" };
+                write!(f, "needs {needs}; {kept} is kept for job {job}, ")?;
                 match starts_in_ms {
                     Some(ms) => write!(f, "which starts in {} at the latest", coming(*ms))?,
                     None => f.write_str("which waits for a machine, or for jobs without a time limit")?,

@@ -166,6 +166,8 @@ fn a_later_job_does_not_take_the_room_within_the_guarantee_that_such_a_start_nee
     groups.settle();
     assert!(!groups.runs(notebook));
     groups.tells(notebook, &format!("job {gang} needs room within the guarantee"));
+    let reason = groups.why(notebook).reason.to_string();
+    assert!(reason.contains(&format!("what is left of its tenant's guarantee is kept for job {gang}")), "{reason}");
     groups.site.finish(groups.lease(short).unwrap());
     groups.settle();
     assert!(groups.runs(gang) && groups.runs(notebook));
@@ -290,7 +292,7 @@ fn and_on_its_way_back_to_the_queue() {
 
 #[test]
 fn also_if_a_short_job_of_its_tenant_stands_before_it() {
-    for has_free_room in [false, true] {
+    for has_seen_backoff in [false, true] {
         let mut groups = Groups::equal();
         let [gang, ..] = ["nlp", "vision"].map(|tenant| groups.submit(tenant, whole(2), 480));
         (0..4).for_each(|_| _ = groups.submit("speech", gpus(4), 480));
@@ -301,18 +303,18 @@ fn also_if_a_short_job_of_its_tenant_stands_before_it() {
         groups.site.unheard.insert(groups.site.state.leases.get(&token).unwrap().value.parts[0].node);
         groups.site.lose(token);
         groups.site.drain(token);
-        if !has_free_room {
+        if !has_seen_backoff {
             groups.site.wait_ms(MINUTE);
         }
         groups.settle();
         groups.site.wait_ms(MINUTE);
         groups.settle();
-        assert!(groups.runs(short) && !groups.runs(notebook), "{has_free_room}");
+        assert!(groups.runs(short) && !groups.runs(notebook), "{has_seen_backoff}");
         groups.site.unheard.clear();
         groups.settle();
         groups.site.finish(groups.lease(short).unwrap());
         groups.settle();
-        assert!(groups.runs(gang), "{has_free_room}");
+        assert!(groups.runs(gang), "{has_seen_backoff}");
     }
 }
 

@@ -120,7 +120,11 @@ fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
     let notebook = site.submit_for("other", gpus(1), 0, &[]);
     assert!(next(&site, &memory).places.is_empty());
     let lines = told(&site, notebook, &memory).assumes;
-    assert!(lines.iter().any(|line| line == "tenant default goes first: GPUs idle for its job already"), "{lines:?}");
+    assert!(
+        lines.iter().any(|line| line
+            == "tenant default goes first: GPUs have begun to idle for its job, and machines stay kept for it"),
+        "{lines:?}"
+    );
     let plan = next(&site, &Arc::default());
     assert!(site.placed(&plan, notebook).is_some());
     site.grant(&plan);

@@ -91,7 +91,7 @@ fn the_interval_counts_those_before_it_in_the_order() {
         assert!(within(why.soonest, soonest) && within(why.latest, latest), "job {job}: {why:?}");
     }
     let why = ask(&site, second);
-    assert!(why.assumes.iter().any(|text| text.starts_with("1 job before it")), "{:?}", why.assumes);
+    assert!(why.assumes.iter().any(|text| text.starts_with("1 job stands before it")), "{:?}", why.assumes);
     let outlook = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
     assert_eq!(outlook.start(TaskKey::only(second)), why.latest, "ares queue says the same");
 }
@@ -109,7 +109,7 @@ fn all_tasks_of_an_array_that_goes_first_count() {
         let why = ask(&site, job);
         let latest = wait(&site, why.latest).expect("all have limits");
         assert!(latest.abs_diff(4 * (10 * MINUTE + GRACE)) <= 10, "{order:?}: {latest} ms");
-        assert!(why.assumes.iter().any(|text| text.starts_with("3 jobs before it")), "{:?}", why.assumes);
+        assert!(why.assumes.iter().any(|text| text.starts_with("3 jobs stand before it")), "{:?}", why.assumes);
         let outlook = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
         assert_eq!(outlook.start(TaskKey::only(job)), why.latest, "ares queue says the same");
     }
@@ -383,7 +383,7 @@ fn behind_a_job_without_a_limit_no_latest_start_is_told() {
     assert_eq!(why.latest, Start::Unknown);
     assert!(wait(&site, why.soonest).unwrap() <= 1);
     assert_eq!(why.holders[0].ends_ms, None);
-    assert!(why.assumes.iter().any(|text| text.contains("have no time limit")), "{:?}", why.assumes);
+    assert!(why.assumes.iter().any(|text| text.contains("has no time limit")), "{:?}", why.assumes);
 }
 
 #[test]
