@@ -178,6 +178,16 @@ impl Attempts {
         Ok(tokens)
     }
 
+    /// Whether the attempt has neither a record nor a rank, as after an agent that was killed while it made the directory.
+    pub fn is_half_made(&self, token: u64) -> bool {
+        let is_other = |entry: io::Result<fs::DirEntry>| {
+            entry.is_ok_and(|entry| {
+                entry.file_name().to_str().is_some_and(|name| name != PART && name.parse::<u32>().is_err())
+            })
+        };
+        fs::read_dir(self.dir(token)).is_ok_and(|mut entries| entries.all(is_other))
+    }
+
     /// Whether a shim of this attempt may be alive.
     pub fn may_run(&self, token: u64) -> bool {
         match fs::read_dir(self.dir(token)) {
@@ -347,6 +357,16 @@ mod tests {
         contents.sort();
         contents.dedup();
         assert_eq!((all, contents.len()), (4, 4));
+    }
+
+    #[test]
+    fn a_directory_without_record_and_rank_is_half_made() {
+        let dir = tempfile::tempdir().unwrap();
+        let attempts = Attempts::open(dir.path()).unwrap();
+        fs::create_dir_all(attempts.work(1)).unwrap();
+        assert!(attempts.is_half_made(1) && !attempts.is_half_made(2));
+        attempts.make_rank(1, 0, None).unwrap();
+        assert!(!attempts.is_half_made(1));
     }
 
     #[test]

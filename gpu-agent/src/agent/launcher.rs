@@ -34,7 +34,7 @@ use super::ports::Ports;
 use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
 use super::spawn::{Fault, Prepared, Started, spawn};
 use super::{Error, attached, program, unseen};
-use crate::shim::control::Control;
+use crate::shim::control::{Control, Phase};
 use crate::shim::descriptors;
 use crate::shim::inside::DEVICES;
 use crate::shim::record::{self, Containment, Inside, Mount, Outcome, Spec, User, Warning};
@@ -439,7 +439,11 @@ impl Launcher {
                                 while shims.sweep(token, &contained, &dir).is_err() {
                                     std::thread::sleep(sweep_pause(began));
                                 }
-                                failure(Fault { node: true, why: format!("the shim ended{ended}") })
+                                let control = Control::open(&dir.join(record::CONTROL));
+                                match control.is_ok_and(|control| control.phase() == Phase::Started) {
+                                    true => Rank::Vanished,
+                                    false => failure(Fault { node: true, why: format!("the shim ended{ended}") }),
+                                }
                             }
                             rank => rank,
                         })
@@ -487,14 +491,17 @@ fn gather(orders: &mpsc::Receiver<Order>, set: &mut (u32, u64), launches: &mut V
 
 /// Repeats until the shim's state is known: until then its rank may run.
 fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment) -> Rank {
+    let began = std::time::Instant::now();
     loop {
         match shims.attach(key, dir, containment.clone()) {
             Ok(rank) => return rank,
+            // On a busy machine it may still be on its way.
+            Err(_) if began.elapsed() < LOOK_AGAIN * 5 => std::thread::sleep(sweep_pause(began)),
             Err(error) => {
-                tracing::error!(token = key.0, rank = key.1, %error, "what a new shim does can't be looked at")
+                tracing::error!(token = key.0, rank = key.1, %error, "what a new shim does can't be looked at");
+                std::thread::sleep(LOOK_AGAIN);
             }
         }
-        std::thread::sleep(LOOK_AGAIN);
     }
 }
 

@@ -57,11 +57,7 @@ pub async fn ask(forker: &Forker, question: &Question, patience: Duration) -> An
             tracing::debug!(%error, "what a job needs was not looked for");
             Answer::Unasked
         }
-        Err(_) => {
-            let forker = forker.clone();
-            tokio::task::spawn_blocking(move || forker.wake());
-            Answer::Silent
-        }
+        Err(_) => Answer::Silent,
     }
 }
 
@@ -73,8 +69,12 @@ async fn answer(forker: &Forker, question: &Question, patience: Duration) -> io:
     if !tokio::task::spawn_blocking(move || asked.ask(&request, &[writer.as_fd()])).await? {
         return answer_of_new_process(forker.shim(), question).await;
     }
-    let mut said = Vec::new();
-    pipe::Receiver::from_owned_fd(reader)?.read_to_end(&mut said).await?;
+    let (mut reader, mut said) = (pipe::Receiver::from_owned_fd(reader)?, Vec::new());
+    if timeout(patience / 10, reader.readable()).await.is_err() {
+        let forker = forker.clone();
+        tokio::task::spawn_blocking(move || forker.wake());
+    }
+    reader.read_to_end(&mut said).await?;
     Ok(serde_json::from_slice(&said)?)
 }
 

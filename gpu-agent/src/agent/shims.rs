@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, getsid, pidfd_open, pidfd_send_signal, waitid};
+use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -151,6 +151,8 @@ impl Shims {
             match tokio::time::timeout(HELD_POLL, shim.pidfd.readable()).await {
                 Err(_) => match self.held(key, shim) {
                     Some(rank) => return rank,
+                    // Init of a namespace can't exit while a process that entered it from outside is not reaped.
+                    None if shim.control.phase() == Phase::Ended => {}
                     None => {
                         shim.continue_if_due();
                         continue;
@@ -168,6 +170,7 @@ impl Shims {
             drop(reading);
             match read {
                 Ok(Some(rank)) if rank != Rank::Vanished => return rank,
+                Ok(_) if shim.pid.is_alive() && shim.control.held().is_none() => {}
                 _ if shim.control.held().is_some() => return self.held(key, shim).unwrap_or(Rank::Vanished),
                 Ok(_) => {
                     // The rank counts as gone only once a search finds no process of it.
@@ -318,9 +321,9 @@ fn holder_of(dir: &Path) -> Option<Pid> {
     let is_under_way = Control::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() != Phase::New);
     let lock = dir.join(record::LOCK).canonicalize().ok().filter(|_| is_under_way && is_held(dir))?;
     let holds = |pid: &i32| {
-        let number = rustix::process::Pid::from_raw(*pid);
+        let number = nix::unistd::Pid::from_raw(*pid);
         let mut open = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
-        getsid(number).ok() == number
+        nix::unistd::getsid(Some(number)) == Ok(number)
             && open.any(|file| fs::read_link(file.path()).is_ok_and(|path| path == lock))
             && attempt_of(*pid).is_some()
     };

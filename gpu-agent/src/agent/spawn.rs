@@ -56,7 +56,7 @@ impl Started {
                     forker.wake();
                     wait_until_ready(&ready);
                 }
-                " before its rank had started".to_owned()
+                " without a record".to_owned()
             }
             Self::Run(child) => format!(": {:?}", child.lock().unwrap_or_else(PoisonError::into_inner).wait()),
         }

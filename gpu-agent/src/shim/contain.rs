@@ -227,7 +227,7 @@ pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
 
 fn parent(pid: i32) -> Option<i32> {
     let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
-    stat.rsplit(')').next()?.split_ascii_whitespace().nth(1)?.parse().ok()
+    record::fields(&stat).nth(1)?.parse().ok()
 }
 
 /// Why a rank does not count as dead yet.

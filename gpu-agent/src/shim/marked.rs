@@ -7,7 +7,7 @@ use std::{fs, io};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use super::contain::{ATTEMPT_DIR, Remains, kill_each, processes};
-use super::record::{self, is_gone};
+use super::record::{self, has_ended, is_gone};
 use crate::kernel_text;
 
 /// Most lists of processes in one search.
@@ -87,12 +87,6 @@ fn look(pid: i32, wanted: &str, mark: u64) -> io::Result<Seen> {
         _ if is_ours => Seen::Ours,
         _ => Seen::Other,
     })
-}
-
-/// A zombie stays for as long as its parent does not wait for it. A process whose first thread alone has ended looks like one.
-fn has_ended(stat: &str) -> bool {
-    let mut fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
-    matches!(fields.next(), Some("Z" | "X")) && matches!(fields.nth(16), Some("0" | "1"))
 }
 
 #[cfg(test)]

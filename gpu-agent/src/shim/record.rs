@@ -373,6 +373,17 @@ pub struct Pid {
 /// Milliseconds of a clock tick in /proc.
 pub(super) const TICK_MS: i64 = 10;
 
+/// Those of /proc/PID/stat from the third on. The second is the command's name in parentheses, and may hold blanks and parentheses.
+pub(super) fn fields(stat: &str) -> impl Iterator<Item = &str> {
+    stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace()
+}
+
+/// Whether it is a zombie. A process whose first thread alone has ended looks like one.
+pub(super) fn has_ended(stat: &str) -> bool {
+    let mut fields = fields(stat);
+    matches!(fields.next(), Some("Z" | "X")) && matches!(fields.nth(16), Some("0" | "1"))
+}
+
 impl Pid {
     /// The calling process, under its number in `proc` (which may show another PID namespace).
     pub fn of_self(proc: &Path) -> io::Result<Self> {
@@ -387,24 +398,19 @@ impl Pid {
         Self::look(Path::new(PROC), number).map(|(pid, _)| pid)
     }
 
-    /// The process and its state: `R`, `S`, `Z` ...
-    fn look(proc: &Path, number: i32) -> io::Result<(Self, char)> {
+    /// The process, and whether it has ended.
+    fn look(proc: &Path, number: i32) -> io::Result<(Self, bool)> {
         let stat = kernel_text::read(proc.join(format!("{number}/stat")))?;
-        let parse = || {
-            // The command's name, in parentheses, may hold blanks and parentheses.
-            let mut rest = stat.rsplit(')').next()?.split_ascii_whitespace();
-            let state = rest.next()?.chars().next()?;
-            let start: u64 = rest.nth(18)?.parse().ok()?;
-            Some((Self { number, start: start.saturating_add_signed(-clock::ahead_ms() / TICK_MS) }, state))
-        };
-        parse().ok_or_else(|| io::Error::other(format!("/proc/{number}/stat: {stat:?}")))
+        let start = fields(&stat).nth(19).and_then(|start| start.parse::<u64>().ok());
+        let start = start.ok_or_else(|| io::Error::other(format!("/proc/{number}/stat: {stat:?}")))?;
+        Ok((Self { number, start: start.saturating_add_signed(-clock::ahead_ms() / TICK_MS) }, has_ended(&stat)))
     }
 
     /// A zombie counts as dead: if it was init of a PID namespace, everything in the namespace is dead too. A process
     /// that can't be read counts as alive.
     pub fn is_alive(&self) -> bool {
         match Self::look(Path::new(PROC), self.number) {
-            Ok((now, state)) => now.start == self.start && !matches!(state, 'Z' | 'X'),
+            Ok((now, has_ended)) => now.start == self.start && !has_ended,
             Err(error) => !is_gone(&error),
         }
     }

@@ -200,7 +200,8 @@ impl Shim {
         {
             mask.add(signal);
         }
-        mask.thread_block()?;
+        // All others too: a job may send any to its parent, as servers do that are ready.
+        SigSet::all().thread_block()?;
         let control = Arc::new(Control::open(&dir.join(record::CONTROL))?);
         Ok(Self {
             deadline: Deadline::of(control.clone()),

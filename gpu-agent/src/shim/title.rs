@@ -5,6 +5,7 @@ use std::io;
 
 use rustix::process::{PrctlMmMap, configure_virtual_memory_map};
 
+use super::record::fields;
 use crate::kernel_text;
 
 /// The fields of /proc/self/stat from the third on. The kernel takes a new command line only with all else that it knows of the
@@ -14,8 +15,7 @@ pub struct Title(Vec<u64>);
 impl Title {
     pub fn of_self() -> io::Result<Self> {
         let stat = kernel_text::read("/proc/self/stat")?;
-        let fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
-        Ok(Self(fields.map(|field| field.parse().unwrap_or(0)).collect()))
+        Ok(Self(fields(&stat).map(|field| field.parse().unwrap_or(0)).collect()))
     }
 
     /// Fails on a kernel without CONFIG_CHECKPOINT_RESTORE.

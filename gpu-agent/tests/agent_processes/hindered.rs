@@ -10,13 +10,15 @@ use proto::v1::DesiredLease;
 use proto::v1::report_item::What;
 
 use crate::leader::{Leader, lease, said};
-use crate::site::{Site, signal, until, with_argument, word};
+use crate::site::{Site, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
     a_shim_that_is_stopped_or_hangs_keeps_the_deadline,
     processes_that_are_hidden_or_may_not_be_killed_are_never_taken_for_dead,
     an_end_that_waits_for_a_leader_is_told_with_its_true_age,
+    a_stopped_visitor_of_its_namespace_keeps_no_job_from_its_end,
+    a_job_may_signal_its_parent,
 ];
 
 /// Holds the first thread of a process still, as a disk that hangs does; no signal continues it.
@@ -188,4 +190,37 @@ async fn an_end_that_waits_for_a_leader_is_told_with_its_true_age() {
     refuse_a_while().await;
     let exits = leader.exits(821).await;
     assert!(exits[0].ended_ago_ms >= AWAY_MS, "{exits:?}");
+}
+
+async fn a_stopped_visitor_of_its_namespace_keeps_no_job_from_its_end() {
+    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    site.start(&leader.addr);
+    let has_namespace = leader.registered(1).await.machine.unwrap().kill == "pidns";
+    if !has_namespace || !is_root() || Command::new("nsenter").arg("--version").output().is_err() {
+        eprintln!("SKIPPED: a_stopped_visitor_of_its_namespace_keeps_no_job_from_its_end: needs root and nsenter");
+        return;
+    }
+    leader.grant("n1", lease(821), &["sleep", &word(821)]);
+    leader.started(821).await;
+    let shim = site.shim(821, 0).number.to_string();
+    let mut visitor = Command::new("nsenter").args(["-t", &shim, "-p", "sleep", &word(822)]).spawn().unwrap();
+    until("it is inside", || with_argument(&word(822)).len() == 2).await;
+    signal(visitor.id() as i32, "STOP");
+    leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
+    assert_eq!(leader.exits(821).await[0].cause, "STOPPED");
+    visitor.kill().unwrap();
+    visitor.wait().unwrap();
+}
+
+async fn a_job_may_signal_its_parent() {
+    let (leader, mut site) = (Leader::start().await, Site::with("n1", &["root", "weak"]));
+    site.start(&leader.addr);
+    leader.registered(1).await;
+    leader.grant(
+        "n1",
+        lease(823),
+        &["sh", "-c", "for name in ALRM USR2 PIPE 34; do kill -$name $PPID; done; sleep 0.2"],
+    );
+    let exits = leader.exits(823).await;
+    assert_eq!((exits[0].cause.as_str(), exits[0].exit.as_ref().unwrap().code), ("OWN", 0));
 }
