@@ -44,6 +44,7 @@ impl State {
         self.check_tenants()?;
         self.check_claims()?;
         self.check_licenses()?;
+        self.check_partners()?;
         self.check_reservations()?;
         let wrong = self.meta.settings.planning.wrong();
         must(wrong.is_empty(), "policy_in_bounds", || wrong.join("; "))?;

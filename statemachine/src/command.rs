@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::encoding::grown::Grown;
+use crate::federation::Federate;
 use crate::id::*;
 use crate::invitation::{Accept, Invite};
 pub use crate::needs::{NewGpus, NewNeeds};
@@ -200,6 +201,7 @@ pub enum Command {
         ranges: Vec<(u32, u32)>,
         held: bool,
     },
+    Federate(Box<Federate>),
 }
 
 impl Command {
@@ -212,7 +214,7 @@ impl Command {
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
             Command::SetPartition { .. } | Command::Traced { .. } => 2,
-            Command::HoldTasks { .. } => 2,
+            Command::HoldTasks { .. } | Command::Federate(_) => 2,
             Command::SubmitJob(submit) if submit.spec.after().iter().any(|it| it.kind.delay_ms().is_some()) => 2,
             Command::Report(report) if report.items.iter().any(|item| item.what.is_of_level_2()) => 2,
             _ => 1,

@@ -19,6 +19,7 @@ pub mod cut;
 pub mod domain;
 mod encoding;
 pub mod event;
+pub mod federation;
 pub mod fit;
 pub mod id;
 mod index;

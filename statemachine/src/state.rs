@@ -53,6 +53,8 @@ pub struct State {
     pub waits: Table<Account, Waits>,
     /// The same as counters, by the name of a top tenant.
     pub totals: Table<String, Totals>,
+    /// Other clusters that this one trusts, by name.
+    pub partners: Table<String, Partner>,
     /// Last token granted for each GPU, for `/fencing/gpu/`.
     pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
     pub index: Index,

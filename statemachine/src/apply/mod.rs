@@ -11,6 +11,7 @@ mod clock;
 mod compact;
 mod confirm_dead;
 mod dependents;
+mod federate;
 mod gpu_admin;
 mod gpu_health;
 mod hold;
@@ -221,6 +222,7 @@ impl State {
             Command::SetLicense { name, count } => license::set(self, name, *count),
             Command::SetPartition { name, partition } => partition::set(self, name, partition.as_ref()),
             Command::Traced { rev } => traced::apply(self, *rev),
+            Command::Federate(change) => federate::apply(self, change),
         }
     }
 

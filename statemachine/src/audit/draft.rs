@@ -106,6 +106,7 @@ impl Draft {
             Command::SetPartition { name, partition } => {
                 (format!("partition {name}"), partition.as_ref().map_or("removed".to_owned(), selected))
             }
+            Command::Federate(change) => change.told(state)?,
             Command::Note { subject, change } => (subject.clone(), change.clone()),
 
             Command::SubmitJob(_)

@@ -119,6 +119,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 90, of: "UpdateJob", name: "needs", level: 2 },
     Field { number: 91, of: "Attached", name: "mail", level: 2 },
     Field { number: 92, of: "Rare", name: "mailed_begin", level: 2 },
+    Field { number: 93, of: "Meta", name: "federation", level: 2 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Invitation, License, Partition};
+use super::{Federation, Invitation, License, Partition};
 use crate::encoding::grown::Grown;
 use crate::id::*;
 use crate::settings::{FORMER_LEASE_MS, LEASE_MS, Settings};
@@ -79,6 +79,8 @@ pub struct Meta {
     /// The collector has the traces of the jobs that ended up to this revision.
     #[serde(with = "Grown::<81>")]
     pub traced_rev: Revision,
+    #[serde(with = "Grown::<93>")]
+    pub federation: Federation,
 }
 
 impl Meta {

@@ -25,6 +25,7 @@ mod accounts;
 mod commands;
 mod devices;
 mod events;
+mod partners;
 mod samples;
 mod updates;
 
@@ -264,6 +265,7 @@ fn records_are_encoded_as_they_were() {
     let task = Some(versioned(task(Phase::Ended { outcome: TaskOutcome::Failed })));
     golden.record("history", &HistoryRow { id: JobId(1), job: versioned(job()), body: body(), task, bucket: 2 });
     devices::records(&mut golden);
+    partners::records(&mut golden);
     updates::records(&mut golden);
     accounts::records(&mut golden);
     golden.check();
@@ -419,6 +421,7 @@ fn log_entries_are_encoded_as_they_were() {
         ("submit_job.attached", commands().into_iter().filter_map(with_attached).collect()),
         ("devices", devices::told()),
         ("devices.linked", devices::told_linked()),
+        ("partners", partners::told()),
         ("updates", updates::told()),
         ("update_job.array_limit", updates::array_limit()),
         ("update_job.needs", updates::needs()),

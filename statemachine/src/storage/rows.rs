@@ -150,4 +150,5 @@ tables! {
     Spent spent;
     Waits waits;
     Totals totals;
+    Partner partners;
 }

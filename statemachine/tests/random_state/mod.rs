@@ -119,6 +119,10 @@ fn change(state: &mut State, random: &mut Random) {
             let period = [Period::Day, Period::Month][(count % 2) as usize]((count % 5) as u32);
             let account = Account { period, tenant: name(3), gpu_type: name(7), user: name(11) };
             state.totals.insert(name(3), Totals { submitted: count, ..Totals::default() });
+            let place = Whereabouts { addresses: vec![name(9)], ca: String::new() };
+            state
+                .partners
+                .insert(name(5), Partner { cluster: [2; 16], key: PairKey([3; 16]), given: Vec::new(), place });
             state.spent.insert(account.clone(), Spent { held_ms: count, ..Spent::default() });
             state.waits.insert(account, Waits { started_ms: count, ..Waits::default() });
             state.queues.insert(QueueId(random.below(9) as u16), Queue { name: random.text(9), tenant: TenantId(1) });

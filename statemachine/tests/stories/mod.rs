@@ -19,6 +19,7 @@ mod mail;
 mod many;
 mod needs;
 mod nodes;
+mod partners;
 mod people;
 mod preemption;
 mod requests;

@@ -1,6 +1,7 @@
 //! A sample of each command.
 
 use super::*;
+use crate::federation::Federate;
 use crate::invitation::{Accept, Invite};
 use crate::keyspace::Span;
 use crate::people::CreateToken;
@@ -57,6 +58,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::SetLicense { .. } => "set_license",
         Command::SetPartition { .. } => "set_partition",
         Command::Traced { .. } => "traced",
+        Command::Federate(_) => "federate",
     }
 }
 
@@ -271,6 +273,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::SetPartition { name: "gpu".into(), partition: Some(partition()) },
         Command::Traced { rev: Revision(70_000) },
         Command::HoldTasks { array: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)], held: true },
+        Command::Federate(Box::new(Federate::Leave { name: "berlin".into() })),
     ]
 }
 
