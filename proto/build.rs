@@ -23,6 +23,7 @@ const FILES: &[&str] = &[
     "audit",
     "invitations",
     "people",
+    "clusters",
 ];
 /// The part of etcd's protocol that replicas speak, with the names and numbers that its clients use.
 const ETCD: [&str; 2] = ["etcd/kv.proto", "etcd/rpc.proto"];

@@ -440,6 +440,18 @@ calls! {
     read_call renew(v1::invitations_client::InvitationsClient<Transport>, v1::RenewRequest) -> v1::RenewReply;
     leader_call fetch_bodies(v1::agents_client::AgentsClient<Transport>, v1::FetchBodiesRequest) -> v1::FetchBodiesReply;
     leader_call seek(v1::agents_client::AgentsClient<Transport>, v1::SeekRequest) -> v1::SeekReply;
+    leader_call list_clusters(v1::clusters_client::ClustersClient<Transport>, v1::ListClustersRequest) -> v1::ListClustersReply;
+    leader_call set_cluster(v1::clusters_client::ClustersClient<Transport>, v1::SetClusterRequest) -> v1::ClusterReply;
+    leader_call invite_cluster(v1::clusters_client::ClustersClient<Transport>, v1::InviteClusterRequest) -> v1::InviteClusterReply;
+    leader_call join_cluster(v1::clusters_client::ClustersClient<Transport>, v1::JoinClusterRequest) -> v1::ClusterReply;
+    leader_call leave_cluster(v1::clusters_client::ClustersClient<Transport>, v1::LeaveClusterRequest) -> v1::LeaveClusterReply;
+    leader_call ask_elsewhere(v1::clusters_client::ClustersClient<Transport>, v1::AskElsewhereRequest) -> v1::AskElsewhereReply;
+    leader_call list_jobs_elsewhere(v1::clusters_client::ClustersClient<Transport>, v1::ListJobsElsewhereRequest) -> v1::ListJobsReply;
+    leader_call meet(v1::partners_client::PartnersClient<Transport>, v1::MeetRequest) -> v1::ClusterSummary;
+    leader_call tell(v1::partners_client::PartnersClient<Transport>, v1::TellRequest) -> v1::ClusterSummary;
+    leader_call depart(v1::partners_client::PartnersClient<Transport>, v1::DepartRequest) -> v1::DepartReply;
+    read_call estimate(v1::partners_client::PartnersClient<Transport>, v1::EstimateRequest) -> v1::StartElsewhere;
+    read_call glance(v1::partners_client::PartnersClient<Transport>, v1::GlanceRequest) -> v1::ListJobsReply;
 }
 
 /// A fresh request id: 16 bytes of a UUIDv7.

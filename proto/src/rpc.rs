@@ -65,6 +65,9 @@ impl Rpc {
             | Rpc::KeyspaceWatch
             | Rpc::ClusterListNodes
             | Rpc::ClusterListUnheard
+            | Rpc::ClustersListClusters
+            | Rpc::ClustersAskElsewhere
+            | Rpc::ClustersListJobsElsewhere
             | Rpc::TenantsListTenants
             | Rpc::TenantsListPriorities
             | Rpc::TenantsGetPolicy
@@ -83,6 +86,10 @@ impl Rpc {
             | Rpc::EtcdLeaseLeaseTimeToLive => (Viewer, Nothing),
             // Machines ask for the cluster's id before they have a certificate.
             Rpc::ClusterStatus | Rpc::InvitationsAccept | Rpc::InvitationsAcceptLogin => (Anyone, Nothing),
+            // These show an invitation, or the key of two partners.
+            Rpc::PartnersMeet | Rpc::PartnersTell | Rpc::PartnersDepart | Rpc::PartnersEstimate | Rpc::PartnersGlance => {
+                (Anyone, Nothing)
+            }
             // The same for etcd's clients, which look for the members without a token.
             Rpc::EtcdClusterMemberList
             | Rpc::EtcdMaintenanceStatus
@@ -148,6 +155,8 @@ impl Rpc {
             | Rpc::ReservationsDeleteReservation => (Operator, Nothing),
 
             Rpc::ClusterRemoveReplica | Rpc::PeopleSetPerson => (Admin, Nothing),
+            Rpc::ClustersSetCluster | Rpc::ClustersLeaveCluster => (Admin, Nothing),
+            Rpc::ClustersInviteCluster | Rpc::ClustersJoinCluster => (Admin, Token),
             // A snapshot holds the environments of all jobs.
             Rpc::AuditSaveSnapshot => (Admin, Token),
             Rpc::ClusterAddReplica => (Invited, Token),
@@ -186,6 +195,9 @@ impl Rpc {
             Rpc::ClusterListNodes | Rpc::ClusterListUnheard | Rpc::ReportsGetIdle => false,
             // And the keep-alives of leases.
             Rpc::EtcdLeaseLeaseTimeToLive => false,
+            // And the partners.
+            Rpc::ClustersListClusters | Rpc::ClustersAskElsewhere | Rpc::ClustersListJobsElsewhere => false,
+            Rpc::PartnersEstimate | Rpc::PartnersGlance => true,
             Rpc::ClusterStatus
             | Rpc::JobsPreviewJob
             | Rpc::JobsPermitSteps

@@ -5,6 +5,7 @@ use serde_json::Value;
 
 mod clock;
 mod cluster;
+mod federation;
 #[cfg(test)]
 mod golden;
 mod items;
@@ -18,6 +19,7 @@ mod why;
 
 pub use clock::Clock;
 pub use cluster::{member, replica_level, status, verified};
+pub use federation::{known_cluster, start_elsewhere};
 pub use items::item_line;
 pub use job::{Ran, gpu_ms, gpus, job, job_that_ran, part, run_ms};
 pub use keys::{key_event, key_value, validated};

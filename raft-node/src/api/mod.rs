@@ -8,6 +8,7 @@ mod audit;
 mod chosen;
 mod cluster;
 mod etcd;
+mod federation;
 mod history;
 mod hopeless;
 mod http;
@@ -82,6 +83,7 @@ pub struct Api {
     readings: permits::Readings,
     hopeless: hopeless::Hopeless,
     figures: metrics::Figures,
+    links: federation::Links,
     /// Locked while a whole state is verified: this takes a core for seconds, and any client may ask for it.
     judging: Arc<Mutex<()>>,
 }
@@ -107,6 +109,7 @@ impl Api {
             readings,
             hopeless,
             figures,
+            links: Default::default(),
             judging,
         }
     }

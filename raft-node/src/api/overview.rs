@@ -131,7 +131,7 @@ fn glance(count: u64, (mut first, next_page): (Vec<v1::Job>, String)) -> v1::Job
     v1::JobsGlance { count, first, next_page }
 }
 
-fn point(state: &State) -> v1::TrendPoint {
+pub(super) fn point(state: &State) -> v1::TrendPoint {
     let top = state.tenants.iter().filter(|(_, tenant)| tenant.parent.is_none());
     let retries = state.index.timers.iter().filter(|timer| matches!(timer.what, TimerKind::Retry(_))).count();
     v1::TrendPoint {

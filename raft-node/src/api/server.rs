@@ -14,12 +14,14 @@ use proto::etcdserverpb::watch_server::WatchServer;
 use proto::v1::agents_server::AgentsServer;
 use proto::v1::audit_server::AuditServer;
 use proto::v1::cluster_server::ClusterServer;
+use proto::v1::clusters_server::ClustersServer;
 use proto::v1::invitations_server::InvitationsServer;
 use proto::v1::jobs_server::JobsServer;
 use proto::v1::keyspace_server::KeyspaceServer;
 use proto::v1::locks_server::LocksServer;
 use proto::v1::metrics_server::MetricsServer;
 use proto::v1::overviews_server::OverviewsServer;
+use proto::v1::partners_server::PartnersServer;
 use proto::v1::people_server::PeopleServer;
 use proto::v1::reports_server::ReportsServer;
 use proto::v1::reservations_server::ReservationsServer;
@@ -68,7 +70,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
     let incoming = callers::incoming(listener, callers::Port::Api, api.replica.tls()).map_ok(Accepted::new);
-    let (roll, trend) = (api.roll.clone(), api.clone().note_trend());
+    let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().tell_partners());
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
     let auth = if api.replica.is_secure() { auth.proving(api.replica.clone()) } else { auth };
     let relayed = Arc::new(api.clone());
@@ -96,6 +98,8 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .add_service(ReportsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(InvitationsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(PeopleServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(ClustersServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(PartnersServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KvServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(WatchServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(LeaseServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
@@ -107,6 +111,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         tokio::select! {
             _ = stopped => {}
             () = trend => {}
+            () = partners => {}
         }
     }));
     Ok(Served { addr, stop: Some(stop), task })

@@ -1,0 +1,39 @@
+//! Other clusters: `people` is the service for this cluster's users, `partners` the one for other clusters, `links` calls
+//! them and keeps what they told, and `summary` is what this cluster tells. Nothing that a job needs waits for a partner.
+
+mod links;
+mod partners;
+mod people;
+mod summary;
+
+pub(super) use links::Links;
+use proto::{error, reason};
+use statemachine::command::Command;
+use statemachine::federation::Federate;
+use statemachine::record::PairKey;
+use tonic::Status;
+
+fn command(change: Federate) -> Command {
+    Command::Federate(Box::new(change))
+}
+
+/// A field of 32 hex digits.
+fn sixteen(field: &str, text: &str) -> Result<[u8; 16], Status> {
+    let wrong = || error::refusal(reason::INVALID_ARGUMENT, format!("{field}: it must have 32 hex digits"));
+    proto::hex::decode_id(text).ok_or_else(wrong)
+}
+
+fn pair_key(text: &str) -> Result<PairKey, Status> {
+    sixteen("key", text).map(PairKey)
+}
+
+/// An open cluster would send the key of the pair in the clear, and lets any caller be any user. `own`, `theirs`: CAs.
+fn check_alike(own: &str, theirs: &str) -> Result<(), Status> {
+    if own.is_empty() == theirs.is_empty() {
+        return Ok(());
+    }
+    Err(error::refusal(
+        reason::CONFLICT,
+        "one of the two clusters is secure and the other open; partners must be alike",
+    ))
+}

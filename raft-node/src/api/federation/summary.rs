@@ -1,0 +1,74 @@
+//! What this cluster tells its partners of itself, and what it accepts from them.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use proto::v1::{self, GpuState};
+use proto::{Message, error, reason};
+use statemachine::record::Whereabouts;
+use statemachine::{GpuTypeId, State};
+use tonic::Status;
+
+use crate::api::cluster::hidden;
+use crate::api::overview::{gpu_states, point};
+use crate::api::{Api, roll};
+
+const GPU_TYPES: usize = 16;
+const ADDRESSES: usize = 16;
+/// More than a summary with the longest names and addresses has.
+const BYTES: usize = 8 << 10;
+
+impl Api {
+    /// The fingerprint of the cluster's CA; empty if the cluster is open.
+    pub(super) fn own_ca(&self) -> String {
+        self.authority().map(|authority| authority.ca().to_string()).unwrap_or_default()
+    }
+
+    pub(super) fn summary(&self) -> v1::ClusterSummary {
+        let state = self.state_now();
+        let servers = roll::members(&self.replica).map(|members| members.servers).unwrap_or_default();
+        v1::ClusterSummary {
+            cluster_id: self.cluster.to_string(),
+            name: state.meta.federation.name.clone(),
+            region: state.meta.federation.region.clone(),
+            generation: state.meta.generation,
+            position: state.meta.applied.index,
+            addresses: servers.into_iter().take(ADDRESSES).collect(),
+            ca: self.own_ca(),
+            gpus: self.stock(&state),
+            running_jobs: state.leases.len() as u64,
+            waiting_jobs: point(&state).waiting_jobs,
+        }
+    }
+
+    fn stock(&self, state: &State) -> Vec<v1::GpuStock> {
+        let unheard = self.unheard(state);
+        let hidden = hidden(state, &unheard);
+        let mut types: BTreeMap<GpuTypeId, v1::GpuStock> = BTreeMap::new();
+        for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
+            let gpus = node.value.gpus.iter().zip(gpu_states(state, *id, &node.value, unheard.contains(id)));
+            for (gpu, is) in gpus.filter(|(_, is)| *is != GpuState::Gone) {
+                let stock = types.entry(gpu.gpu_type).or_default();
+                stock.all += 1;
+                stock.free += u64::from(is == GpuState::Free);
+            }
+        }
+        let named = |(id, stock)| v1::GpuStock { gpu_type: state.gpu_type_name(id).to_owned(), ..stock };
+        let mut stock: Vec<v1::GpuStock> = types.into_iter().map(named).collect();
+        stock.sort_by_key(|stock| Reverse(stock.all));
+        stock.truncate(GPU_TYPES);
+        stock
+    }
+}
+
+/// A summary from outside, and where it says that its cluster is.
+pub(super) fn accepted(summary: Option<v1::ClusterSummary>) -> Result<(v1::ClusterSummary, Whereabouts), Status> {
+    let wrong = |what: String| error::refusal(reason::INVALID_ARGUMENT, format!("summary: {what}"));
+    let summary = summary.filter(|summary| summary.encoded_len() <= BYTES);
+    let summary = summary.ok_or_else(|| wrong(format!("it is missing, or has more than {BYTES} bytes")))?;
+    if !summary.ca.is_empty() {
+        summary.ca.parse::<trust::Ca>().map_err(wrong)?;
+    }
+    let place = Whereabouts { addresses: summary.addresses.clone(), ca: summary.ca.clone() };
+    Ok((summary, place))
+}
