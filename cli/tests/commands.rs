@@ -12,6 +12,7 @@ mod dashboard;
 mod devices;
 mod docs;
 mod exit_codes;
+mod federation;
 mod fence;
 mod finding;
 mod health;

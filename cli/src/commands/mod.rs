@@ -8,6 +8,7 @@ mod bench;
 mod cancel;
 mod checkpoint;
 mod cluster;
+mod clusters;
 mod completion;
 mod config;
 mod dev;
@@ -150,6 +151,8 @@ pub enum Command {
     Checkpoint(checkpoint::Args),
     /// The Raft group
     Cluster(cluster::Args),
+    /// This cluster and its partners: their free GPUs, and how another one joins
+    Clusters(clusters::Args),
     /// Let one more machine join a secure cluster: prints the command for it
     Invite(invite::Args),
     /// Join a secure cluster with this machine, by an invitation
@@ -249,6 +252,7 @@ pub fn run(command: Command, global: Global) -> Outcome {
         Command::Open(args) => open::run(args, global),
         Command::Tenant(args) => tenant::run(args, global),
         Command::Priority(args) => priority::run(args, global),
+        Command::Clusters(args) => clusters::run(args, global),
         Command::License(args) => license::run(args, global),
         Command::Partition(args) => partition::run(args, global),
         Command::Reservation(args) => reservation::run(args, global),

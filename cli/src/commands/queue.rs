@@ -1,5 +1,6 @@
 //! `ares queue`: running and waiting jobs, with the reason why each one waits.
 
+mod clusters;
 mod live;
 
 use std::process::ExitCode;
@@ -56,6 +57,9 @@ pub struct Args {
     /// The same as --watch; with machines behind it, as --node
     #[arg(short = 'w', value_name = "NODE")]
     watch_or_node: Option<Option<String>>,
+    /// The jobs of partner clusters too, as NAME/JOB
+    #[arg(long, conflicts_with_all = ["all", "since", "watch", "stale"])]
+    clusters: bool,
     /// From the asked replica's memory, without a read index
     #[arg(long)]
     stale: bool,
@@ -89,6 +93,9 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
     let client = client(&global)?;
     runtime()?.block_on(async {
         let list = List::read(&args, &client, global.output).await?;
+        if args.clusters {
+            return clusters::show(&client, &list).await;
+        }
         let shown = list.ask(&client).await?;
         let screen = (is_live && list.format == Format::Table).then(Screen::open).flatten();
         if let Some(screen) = screen {
@@ -130,7 +137,11 @@ impl List {
         Ok(Self { chosen, ended, limit: args.limit, long: args.long, stale: args.stale, format })
     }
 
-    async fn ask(&self, client: &Client) -> Result<Shown, proto::Error> {
+    /// The jobs, and whether the list ends early.
+    async fn jobs(
+        &self,
+        page: impl AsyncFn(&v1::ListJobsRequest) -> Result<v1::ListJobsReply, proto::Error>,
+    ) -> Result<(Vec<v1::Job>, bool), proto::Error> {
         let mut jobs = Vec::new();
         let mut request = v1::ListJobsRequest {
             read: read_mode(self.stale),
@@ -145,7 +156,7 @@ impl List {
                 // One job more than is shown tells whether there are more.
                 request.limit = PAGE.min(self.limit.saturating_add(1).saturating_sub(jobs.len() as u32));
             }
-            let reply = client.list_jobs(&request).await?;
+            let reply = page(&request).await?;
             let is_last = reply.next_page.is_empty() || self.chosen.ends_with(reply.jobs.last());
             jobs.extend(reply.jobs.into_iter().filter(|job| self.chosen.has(job)));
             request.page = reply.next_page;
@@ -155,6 +166,11 @@ impl List {
         }
         let more = jobs.len() > self.limit as usize;
         jobs.truncate(self.limit as usize);
+        Ok((jobs, more))
+    }
+
+    async fn ask(&self, client: &Client) -> Result<Shown, proto::Error> {
+        let (jobs, more) = self.jobs(async |page| client.list_jobs(page).await).await?;
         let silent = match self.format {
             Format::Table => silence::machines(client, &jobs).await,
             _ => Silent::new(),

@@ -15,7 +15,7 @@ use crate::texts::attempts::could_not_start;
 use crate::texts::end::{ending, failed_rank, more_time};
 use crate::texts::sinks::caveat;
 use crate::texts::why::{lines, row};
-use crate::texts::{draining, enforced, silence};
+use crate::texts::{draining, elsewhere, enforced, silence};
 
 /// Shown below the command's help; the arguments are those of `ares show`.
 pub const AFTER_HELP: &str = "\
@@ -24,11 +24,12 @@ its whole time limit\"; each change was planned with. docs/CLI.md lists the code
 
 pub fn run(args: OneJob, global: Global) -> Outcome {
     let client = client(&global)?;
-    let (why, more) = runtime()?.block_on(async {
+    let (why, starts, more) = runtime()?.block_on(async {
         let job_id = args.job.resolve(&client).await?;
         let request = v1::WhyJobRequest { job_id, read: read_mode(args.stale) };
         let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
-        let mut more = Vec::new();
+        let starts = elsewhere::ask(&client, &why).await;
+        let mut more: Vec<String> = starts.iter().map(|start| elsewhere::line(start, why.now_unix_ms)).collect();
         if global.output == Format::Table && why.code.is_empty() {
             let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
             more = silence::lines(&client, &job).await.iter().map(|(name, told)| row(name, told)).collect();
@@ -36,10 +37,17 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
             more.extend(enforced::told(&client, &job).await.iter().map(|told| row("Limits", told)));
             more.extend(ended(&job));
         }
-        Ok::<_, Failure>((why, more))
+        Ok::<_, Failure>((why, starts, more))
     })?;
     match global.output {
-        Format::Json | Format::Jsonl => output::json(&proto::json::why(&why)),
+        Format::Json | Format::Jsonl => {
+            let mut json = proto::json::why(&why);
+            if why.has_partners {
+                let starts = starts.iter().map(|start| proto::json::start_elsewhere(start, why.now_unix_ms));
+                json["elsewhere"] = starts.collect();
+            }
+            output::json(&json)
+        }
         Format::Name => println!("{}", if why.code.is_empty() { &why.state } else { &why.code }),
         Format::Table => lines(&why).iter().chain(&more).for_each(|line| println!("{line}")),
     }

@@ -4,6 +4,7 @@ pub mod accepted;
 pub mod again;
 pub mod attempts;
 pub mod draining;
+pub mod elsewhere;
 pub mod end;
 pub mod enforced;
 pub mod memory;

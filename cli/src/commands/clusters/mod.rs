@@ -1,0 +1,183 @@
+//! `ares clusters`: this cluster's name, and the other clusters that it is a partner of.
+
+mod invitation;
+mod list;
+
+use std::process::ExitCode;
+
+use invitation::Invitation;
+use proto::{Client, Secret, reason, v1};
+use serde_json::json;
+
+use crate::Global;
+use crate::connect::level::needs_level;
+use crate::connect::{address, client, client_with_token, reachable, runtime};
+use crate::exit::{FAILURE, Failure, Outcome};
+use crate::output::{self, Format};
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Partners see each other's free GPUs and queues: ares why names the start that a job would have there, and ares queue \
+--clusters lists their jobs. Each job runs in the cluster that it was submitted to. The replicas of one cluster are in ares cluster.
+
+EXAMPLES:
+  ares clusters invite --name munich    # prints a line: type it in the other cluster, with --name berlin
+  ares clusters                         # both, with their free GPUs")]
+pub struct Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// This cluster and its partners, as without a word
+    List,
+    /// Give this cluster its name or its region
+    #[command(arg_required_else_help = true)]
+    Set(Own),
+    /// Print the line with which one other cluster joins, within an hour
+    Invite(Admin),
+    /// Become a partner of the cluster that has printed this line
+    Join {
+        /// Replicas of that cluster, with commas between them
+        #[arg(value_name = "HOST:PORT")]
+        addresses: String,
+        /// The word that begins with ares-c-
+        invitation: Secret,
+        #[command(flatten)]
+        admin: Admin,
+    },
+    /// End the partnership with a cluster, on both sides if it answers
+    #[command(alias = "remove")]
+    Leave {
+        /// Its name
+        partner: String,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+struct Own {
+    /// This cluster's name: 1 to 64 of a-z 0-9 . _ -; it stays while there are partners
+    #[arg(long)]
+    name: Option<String>,
+    /// This cluster's region, such as eu; empty for none
+    #[arg(long)]
+    region: Option<String>,
+}
+
+#[derive(Debug, clap::Args)]
+struct Admin {
+    #[command(flatten)]
+    own: Own,
+    /// This cluster's join token, from a replica's DIR/env; admins of a secure cluster need none
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
+    join_token: Secret,
+}
+
+pub fn run(args: Args, global: Global) -> Outcome {
+    let name = match args.verb {
+        None | Some(Verb::List) => return list::run(&global),
+        Some(Verb::Invite(admin)) => return invite(admin, &global),
+        Some(Verb::Set(own)) => {
+            let name = runtime()?.block_on(set(&client(&global)?, own))?;
+            eprintln!("It is set: ares clusters shows it.");
+            name
+        }
+        Some(Verb::Join { addresses, invitation, admin }) => join(&addresses, &invitation, admin, &global)?,
+        Some(Verb::Leave { partner }) => leave(partner, &global)?,
+    };
+    match global.output {
+        Format::Json | Format::Jsonl => output::json(&json!({ "cluster": name })),
+        Format::Name => println!("{name}"),
+        Format::Table => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the cluster's name; empty if nothing was to be set.
+async fn set(client: &Client, Own { name, region }: Own) -> Result<String, Failure> {
+    needs_level(client, &[(true, "ares clusters", 2)]).await?;
+    if name.is_none() && region.is_none() {
+        return Ok(String::new());
+    }
+    let request = v1::SetClusterRequest { request_id: proto::request_id(), name, region };
+    Ok(client.set_cluster(request).await.map_err(refused)?.name)
+}
+
+fn draw() -> Result<String, Failure> {
+    trust::draw_secret().map_err(|error| Failure::new(FAILURE, error.to_string()))
+}
+
+fn invite(admin: Admin, global: &Global) -> Outcome {
+    let (client, secret) = (client_with_token(global, &admin.join_token)?, draw()?);
+    let secret_hash = trust::hash(secret.as_bytes()).to_vec().into();
+    let reply = runtime()?.block_on(async {
+        set(&client, admin.own).await?;
+        client
+            .invite_cluster(v1::InviteClusterRequest { request_id: proto::request_id(), secret_hash })
+            .await
+            .map_err(refused)
+    })?;
+    let servers = reachable(&client).join(",");
+    let invitation = Invitation { cluster_id: reply.cluster_id, secret, ca: reply.ca }.expose();
+    match global.output {
+        Format::Json | Format::Jsonl => {
+            output::json(&json!({ "server": servers, "invitation": invitation, "lasts_ms": reply.lasts_ms }))
+        }
+        Format::Name => println!("{invitation}"),
+        Format::Table => {
+            println!("ares clusters join {servers} {invitation}");
+            eprintln!(
+                "An admin of the other cluster types this within an hour, with --name NAME if that one has no name yet. \
+                 Each cluster then sees the other's queue, without commands and environments."
+            );
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn join(addresses: &str, invitation: &Secret, admin: Admin, global: &Global) -> Result<String, Failure> {
+    let Invitation { cluster_id, secret, ca } = Invitation::read(invitation.expose())?;
+    let addresses = addresses.split(',').map(|one| address(one.trim())).collect::<Result<_, _>>()?;
+    let request =
+        v1::JoinClusterRequest { request_id: proto::request_id(), addresses, cluster_id, ca, secret, key: draw()? };
+    let client = client_with_token(global, &admin.join_token)?;
+    let v1::ClusterReply { name } = runtime()?.block_on(async {
+        set(&client, admin.own).await?;
+        client.join_cluster(request).await.map_err(refused)
+    })?;
+    eprintln!("{name} and this cluster are partners: ares clusters shows both.");
+    Ok(name)
+}
+
+fn leave(name: String, global: &Global) -> Result<String, Failure> {
+    let request = v1::LeaveClusterRequest { request_id: proto::request_id(), name: name.clone() };
+    match runtime()?.block_on(client(global)?.leave_cluster(request)).map_err(refused)?.told {
+        true => eprintln!("{name} and this cluster are partners no more."),
+        false => eprintln!(
+            "{name} is no partner any more, but could not be told: its admin types ares clusters leave there."
+        ),
+    }
+    Ok(name)
+}
+
+fn refused(error: proto::Error) -> Failure {
+    let says = |words: &str| error.to_string().contains(words);
+    let advice = match error.reason() {
+        _ if says("has no name") || says("both clusters have the name") => "give it one of its own with --name NAME",
+        _ if says("must be alike") => "make the open one secure first: ares cluster secure",
+        _ if says("partner already") || says("another partner") => {
+            "end that partnership first: ares clusters leave NAME"
+        }
+        _ if says("the other cluster: no replica") => {
+            "look whether this cluster's replicas reach the addresses of the line"
+        }
+        _ if says("invitation itself") => "type the line in the other cluster",
+        name if name == reason::INVITATION_REFUSED.name => "make a new one in the other cluster: ares clusters invite",
+        name if name == reason::NOT_FOUND.name || name == reason::CONFLICT.name => {
+            "look at the partners: ares clusters"
+        }
+        _ => return error.into(),
+    };
+    Failure::from(error).advise(advice)
+}
