@@ -27,6 +27,7 @@ fn partner(cluster: &Cluster) -> Value {
 fn partners_see_each_other_and_work_on_alone() {
     let (munich, mut berlin) = (Cluster::with_machines(), Cluster::with_machines());
     munich.ares(&["clusters"]).ok().shows(&["HERE", "8/8"]).says(&["no partner"]);
+    munich.ares(&["clusters", "set"]).refused(2, &["--name NAME"]);
     admin(&munich, &["invite"]).refused(5, &["has no name", "--name"]);
     let line = invite(&munich, "munich");
     join(&munich, &line, "munich").refused(5, &["in the other cluster"]);

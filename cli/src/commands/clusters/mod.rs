@@ -33,7 +33,6 @@ enum Verb {
     /// This cluster and its partners, as without a word
     List,
     /// Give this cluster its name or its region
-    #[command(arg_required_else_help = true)]
     Set(Own),
     /// Print the line with which one other cluster joins, within an hour
     Invite(Admin),
@@ -78,6 +77,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let name = match args.verb {
         None | Some(Verb::List) => return list::run(&global),
         Some(Verb::Invite(admin)) => return invite(admin, &global),
+        Some(Verb::Set(Own { name: None, region: None })) => {
+            return Err(Failure::usage("nothing is to be set").advise("add --name NAME or --region REGION"));
+        }
         Some(Verb::Set(own)) => {
             let name = runtime()?.block_on(set(&client(&global)?, own))?;
             eprintln!("It is set: ares clusters shows it.");

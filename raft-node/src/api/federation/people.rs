@@ -160,8 +160,11 @@ async fn depart(client: &proto::Client, proof: Option<v1::PartnerProof>) -> bool
 /// What a job needs, if it waits for room and names nothing that only this cluster has.
 fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
     let id = state.unbegun_task(id).map_or(id, |(array, _)| array);
-    let (job, task) = (&state.jobs.get(&id)?.value, state.front_task(id));
-    let waits = state.tasks.get(&task)?.value.phase == Phase::Pending && !state.index.waiting.contains(&task);
+    let job = &state.jobs.get(&id)?.value;
+    // A task has no record before its first attempt.
+    let is_pending =
+        state.tasks.get(&state.task_to_start(id, 0)?).is_none_or(|task| task.value.phase == Phase::Pending);
+    let waits = is_pending && job.ended.is_none() && !job.holds.any();
     let v1::JobSpec { shape, limit_ms, devices, .. } = spec::shown(state, job, None);
     let shape = v1::Shape { exclude: Vec::new(), ..shape? };
     let needs_container = job.spec.shape.machines.as_ref().is_some_and(|machines| machines.containers);
