@@ -30,12 +30,14 @@ fn partners_see_each_other_and_work_on_alone() {
     munich.ares(&["clusters", "set"]).refused(2, &["--name NAME"]);
     admin(&munich, &["invite"]).refused(5, &["has no name", "--name"]);
     let line = invite(&munich, "munich");
-    join(&munich, &line, "munich").refused(5, &["in the other cluster"]);
+    join(&munich, &line, "berlin").refused(5, &["in the other cluster"]);
+    assert_eq!(munich.json(&["clusters"])[0]["name"], "munich", "a refused join renames no cluster");
     join(&berlin, &line, "munich").refused(5, &["both clusters have the name munich"]);
     join(&berlin, &line, "berlin").ok().says(&["munich and this cluster are partners"]);
     assert_eq!((&partner(&berlin)["name"], &partner(&berlin)["state"]), (&json!("munich"), &json!("OK")));
     assert_eq!(partner(&munich)["gpus"][0]["free"], 8);
     join(&Cluster::start(), &line, "tokyo").refused(4, &["was used", "ares clusters invite"]);
+    join(&Cluster::start(), &invite(&munich, "munich"), "berlin").refused(5, &["another partner", "another --name"]);
     berlin.ares(&["clusters", "set", "--name", "bonn"]).refused(5, &["leave them first"]);
 
     let runs = munich.submit(&["--gpus", "8"], "sleep 600");

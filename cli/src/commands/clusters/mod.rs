@@ -145,11 +145,24 @@ fn join(addresses: &str, invitation: &Secret, admin: Admin, global: &Global) -> 
         v1::JoinClusterRequest { request_id: proto::request_id(), addresses, cluster_id, ca, secret, key: draw()? };
     let client = client_with_token(global, &admin.join_token)?;
     let v1::ClusterReply { name } = runtime()?.block_on(async {
+        let before = named(&client).await?;
         set(&client, admin.own).await?;
-        client.join_cluster(request).await.map_err(refused)
+        let joined = client.join_cluster(request).await;
+        if joined.as_ref().is_err_and(|error| matches!(error, proto::Error::Refused { .. })) {
+            set(&client, before).await?;
+        }
+        joined.map_err(refused)
     })?;
     eprintln!("{name} and this cluster are partners: ares clusters shows both.");
     Ok(name)
+}
+
+/// The name and the region that the cluster has now. One without a name keeps the first that it gets.
+async fn named(client: &Client) -> Result<Own, Failure> {
+    needs_level(client, &[(true, "ares clusters", 2)]).await?;
+    let here = client.list_clusters(v1::ListClustersRequest {}).await?.clusters.into_iter().next();
+    let v1::ClusterSummary { name, region, .. } = here.and_then(|here| here.summary).unwrap_or_default();
+    Ok(Own { name: Some(name).filter(|name| !name.is_empty()), region: Some(region) })
 }
 
 fn leave(name: String, global: &Global) -> Result<String, Failure> {
@@ -157,7 +170,7 @@ fn leave(name: String, global: &Global) -> Result<String, Failure> {
     match runtime()?.block_on(client(global)?.leave_cluster(request)).map_err(refused)?.told {
         true => eprintln!("{name} and this cluster are partners no more."),
         false => eprintln!(
-            "{name} is no partner any more, but could not be told: its admin types ares clusters leave there."
+            "{name} is no partner any more, but could not be told. If it still lists this cluster, its admin types ares clusters leave."
         ),
     }
     Ok(name)
@@ -165,14 +178,24 @@ fn leave(name: String, global: &Global) -> Result<String, Failure> {
 
 fn refused(error: proto::Error) -> Failure {
     let says = |words: &str| error.to_string().contains(words);
+    let is_theirs = says("the other cluster: ");
     let advice = match error.reason() {
         _ if says("has no name") || says("both clusters have the name") => "give it one of its own with --name NAME",
         _ if says("must be alike") => "make the open one secure first: ares cluster secure",
+        _ if says("another partner") && is_theirs => {
+            "choose another --name; if that partner is gone, the other cluster's admin ends it: ares clusters leave NAME"
+        }
+        _ if says("partner already") && is_theirs => {
+            "end that partnership in the other cluster first: ares clusters leave NAME"
+        }
         _ if says("partner already") || says("another partner") => {
             "end that partnership first: ares clusters leave NAME"
         }
-        _ if says("the other cluster: no replica") => {
-            "look whether this cluster's replicas reach the addresses of the line"
+        _ if says("no replica answered") && is_theirs
+            || says("the call to") && is_theirs
+            || says("for replicas alone") =>
+        {
+            "the addresses must be those for clients of the cluster that printed the line, and this cluster's replicas must reach them"
         }
         _ if says("invitation itself") => "type the line in the other cluster",
         name if name == reason::INVITATION_REFUSED.name => "make a new one in the other cluster: ares clusters invite",

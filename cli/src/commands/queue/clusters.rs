@@ -31,7 +31,7 @@ pub(super) async fn show(client: &Client, list: &List) -> Outcome {
             Err(what) => remarks.push(format!("The jobs of {name} are missing: {what}.")),
         }
     }
-    if rows.is_empty() && list.format == Format::Table {
+    if rows.is_empty() && remarks.is_empty() && list.format == Format::Table {
         remarks.push("No such job waits or runs.".to_owned());
     }
     output::rows(list.format, list.heads(), rows);
