@@ -191,10 +191,7 @@ fn refused(error: proto::Error) -> Failure {
         _ if says("partner already") || says("another partner") => {
             "end that partnership first: ares clusters leave NAME"
         }
-        _ if says("no replica answered") && is_theirs
-            || says("the call to") && is_theirs
-            || says("for replicas alone") =>
-        {
+        _ if is_theirs && (says("no replica answered") || says("the call to")) || says("for replicas alone") => {
             "the addresses must be those for clients of the cluster that printed the line, and this cluster's replicas must reach them"
         }
         _ if says("invitation itself") => "type the line in the other cluster",
