@@ -89,6 +89,40 @@ bugs! {
     LearnerCounts "learner_counts";
     /// An attempt starts before the fence file that names it is on disk.
     FenceNotSynced "fence_not_synced";
+    /// A partner says that it has no guest for a loan, and does not refuse that loan for good.
+    UnknownIsBack "unknown_is_back";
+    /// Home starts a job whose loan is open.
+    StartWhileAway "start_while_away";
+    /// A partner forgets a guest's result before home has it.
+    ResultForgottenEarly "result_forgotten_early";
+    /// A guest's fencing token is the partner's own.
+    TokensOfThePartner "tokens_of_the_partner";
+    /// A restored partner takes what was offered to its old life.
+    OfferToAnyLife "offer_to_any_life";
+    /// A restored partner gives jobs back before the attempts that it can't know are dead.
+    NoSpan "no_span";
+    /// A restored partner starts its guests again, with tokens that they may have had.
+    TokensGoOn "tokens_go_on";
+    /// A restored home starts jobs before its partners have told what they hold.
+    HomeAsksNoPartner "home_asks_no_partner";
+    /// A restored home hears of no partner that its copy lacks.
+    PartnersNotNamed "partners_not_named";
+    /// A restored home takes up each loan that it hears of, also an older one.
+    AnyLoanAdopted "any_loan_adopted";
+    /// A restored home ends a cancelled job before its partners have told.
+    CancelledAtOnce "cancelled_at_once";
+    /// A partner listens to the old life of a restored home.
+    OldHomeHeard "old_home_heard";
+    /// A restored home believes what an earlier life of it was told.
+    AnswersToAnyLife "answers_to_any_life";
+    /// Home takes the result of a loan that is over.
+    AnyLoanMayEndIt "any_loan_may_end_it";
+    /// A partner's new leader gives guests with a time bound all of that time.
+    RightByOffice "right_by_office";
+    /// A partner counts a time bound from home's answer, not from its own question.
+    RightByAnswer "right_by_answer";
+    /// Home answers that question without a check that its leader still leads.
+    DeposedAnswers "deposed_answers";
 }
 
 #[cfg(feature = "on")]

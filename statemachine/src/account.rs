@@ -237,6 +237,13 @@ impl State {
         });
     }
 
+    /// Counts GPU time in a partner cluster towards the share of the tenant and those above it.
+    pub(crate) fn charge_abroad(&mut self, tenant: TenantId, gpu_ms: u64) {
+        if gpu_ms > 0 {
+            self.account(tenant, |own, _| own.usage.gpu_ms = own.usage.gpu_ms.saturating_add(gpu_ms));
+        }
+    }
+
     /// Brings usage up to date at each level, then applies `change`: with 1 for the tenant itself, 0 for those above
     /// it.
     fn account(&mut self, tenant: TenantId, change: impl Fn(&mut Tenant, u64)) {

@@ -45,6 +45,7 @@ impl State {
         self.check_claims()?;
         self.check_licenses()?;
         self.check_partners()?;
+        self.check_guests()?;
         self.check_reservations()?;
         let wrong = self.meta.settings.planning.wrong();
         must(wrong.is_empty(), "policy_in_bounds", || wrong.join("; "))?;
@@ -77,6 +78,7 @@ impl State {
         let is_in_order = job.value.changed().is_some() || job.value.waits_for().all(|after| after.job < id);
         must(is_in_order, "queue_iff_pending", || format!("job {id} waits for a job that is not older"))?;
         self.check_mail(id, &job.value)?;
+        self.check_loan(id, &job.value)?;
         must(orphan, "queue_iff_pending", || format!("job {id} is on hold for an orphan that is not there"))?;
         let mut told = job.value.spec.after().iter().enumerate().filter(|(bit, _)| job.value.unmet & (1 << bit) == 0);
         let early = told.find(|(_, after)| after.kind.delay_ms().is_some() && !self.has_reached(Awaited::by(after)));
@@ -156,6 +158,7 @@ impl State {
         let used = &task.used;
         let counts = [used.retries, used.lost, used.launch, used.gpu_fault, used.preempted, used.timeout];
         let charged = counts.into_iter().map(u32::from).sum::<u32>().saturating_add(used.refused);
+        let charged = charged.saturating_add(job.lending().map_or(0, |lending| lending.attempts));
         must(task.attempt <= charged.saturating_add(1), "retries_bounded", || {
             format!("job {id} had {} attempts, charged were {charged}", task.attempt)
         })?;

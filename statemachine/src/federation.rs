@@ -1,13 +1,20 @@
-//! How a cluster gets its name, and gains and loses partners.
+//! How a cluster gets its name, gains and loses partners, and deals with them.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use crate::check::{Violation, must};
-use crate::record::{Partner, Whereabouts};
+use crate::id::{JobId, Token};
+use crate::loans::{Intake, Lend, Statement};
+use crate::record::{Hosting, Partner, Whereabouts};
 use crate::state::State;
 
 /// How long an invitation holds.
 pub const INVITATION_MS: u64 = 3_600_000;
+/// Of one cluster.
+pub const ADDRESSES: usize = 16;
+pub const PARTNERS: usize = 128;
 
 /// Append-only, as `Command`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,9 +44,50 @@ pub enum Federate {
         cluster: [u8; 16],
         place: Whereabouts,
     },
+    /// Ends a partnership: at once, or when no loan is open any more.
     Leave {
         name: String,
     },
+    /// The partner has ended it, and wants nothing of its guests.
+    Left {
+        name: String,
+    },
+    /// What partners choose this cluster by. Absent fields keep their values.
+    Advertise {
+        prices: Option<BTreeMap<String, u32>>,
+        data: Option<BTreeSet<String>>,
+    },
+    /// How the partner's jobs run here from now on; `None` = no new one does. An unknown tenant is created.
+    Host {
+        name: String,
+        hosting: Option<Hosting>,
+    },
+    /// A person's word that this cluster runs none of the jobs that were lent to it, and never will.
+    WriteOff {
+        name: String,
+    },
+    Lend(Vec<Lend>),
+    Learn {
+        name: String,
+        statement: Statement,
+    },
+    /// The time bound of these loans has passed.
+    TakeBack {
+        name: String,
+        loans: Vec<Token>,
+    },
+    TakeIn {
+        name: String,
+        intake: Intake,
+    },
+    /// The time bound of these guests is about to pass.
+    Lapse(Vec<JobId>),
+}
+
+impl From<Federate> for crate::command::Command {
+    fn from(change: Federate) -> Self {
+        Self::Federate(Box::new(change))
+    }
 }
 
 impl State {
@@ -51,6 +99,15 @@ impl State {
     /// Whether the invitation by which this partner came is still kept for it.
     pub fn awaits_partner(&self, cluster: &[u8; 16]) -> bool {
         self.meta.federation.invitations.iter().any(|invitation| invitation.used_by == Some(*cluster))
+    }
+
+    /// Whether a loan is open between this cluster and the partner of this name, or may be.
+    pub fn has_dealings(&self, name: &String) -> bool {
+        self.partners.get(name).is_some_and(|partner| {
+            self.loans_to(partner.cluster).next().is_some()
+                || self.guests_of(partner.cluster, false).next().is_some()
+                || self.meta.federation.asking.contains(name)
+        })
     }
 
     /// A cluster with partners has a name, and no two of them all share a name or an id.
@@ -86,8 +143,28 @@ impl Federate {
             Federate::Invite { .. } => Some(("invitation".to_owned(), "made for a cluster".to_owned())),
             Federate::Admit { name, partner, .. } => of(name, format!("joined by an invitation, at {}", at(partner))),
             Federate::Join { name, partner } => of(name, format!("joined, at {}", at(partner))),
-            Federate::Leave { name } => of(name, "removed".to_owned()),
-            Federate::Heard { .. } => None,
+            Federate::Leave { name } if state.has_dealings(name) => of(name, "leaves once no loan is open".to_owned()),
+            Federate::Leave { name } | Federate::Left { name } => of(name, "removed".to_owned()),
+            Federate::Advertise { prices, data } => {
+                let prices = prices.as_ref().map(|prices| format!("prices in hundredths {prices:?}"));
+                let changes: Vec<String> =
+                    prices.into_iter().chain(data.iter().map(|it| format!("data {it:?}"))).collect();
+                Some(("cluster".to_owned(), changes.join(", ")))
+            }
+            Federate::Host { name, hosting: Some(Hosting { account, tenant }) } => {
+                of(name, format!("its jobs run as {account}, in tenant {tenant}"))
+            }
+            Federate::Host { name, hosting: None } => of(name, "no new job of it runs here".to_owned()),
+            Federate::WriteOff { name } => {
+                let loans = state.partners.get(name).map_or(0, |partner| state.loans_to(partner.cluster).count());
+                of(name, format!("written off, with {loans} lent jobs"))
+            }
+            Federate::Heard { .. }
+            | Federate::Lend(_)
+            | Federate::Learn { .. }
+            | Federate::TakeBack { .. }
+            | Federate::TakeIn { .. }
+            | Federate::Lapse(_) => None,
         }
     }
 }

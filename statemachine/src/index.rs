@@ -6,7 +6,9 @@ use crate::ctx::Ctx;
 use crate::event::{Change, QueuePlace};
 use crate::id::*;
 use crate::record::*;
-use crate::state::{Awaited, Calendar, CalendarKind, Index, Kin, NameKind, QueueKey, State, Timer, TimerKind, Waiter};
+use crate::state::{
+    Awaited, Calendar, CalendarKind, Index, Kin, Leaver, NameKind, QueueKey, State, Timer, TimerKind, Waiter,
+};
 use crate::view::{TaskView, task_view};
 
 /// A job's entries in the indexes.
@@ -22,6 +24,9 @@ struct Standing {
     restoring: Option<(u64, JobId)>,
     sweeping: Option<JobId>,
     pacing: Option<JobId>,
+    leaver: Option<Leaver>,
+    loan: Option<(([u8; 16], Token), JobId)>,
+    bound: Option<JobId>,
 }
 
 /// What the keyspace shows of a job, and what else a change must be compared by.
@@ -324,8 +329,18 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
     standing.sweeping = array.filter(|(_, progress)| sweeps(progress)).map(|_| id);
     standing.pacing = array.and_then(|(_, progress)| progress.paced).filter(|paced| paced.due).map(|_| id);
     let all_begun = array.is_some_and(|(array, progress)| progress.left(array) == 0);
-    if let Some(due_wall_ms) = job.spec.latest_start_wall_ms().filter(|_| !leased && !all_begun) {
+    if let Some(due_wall_ms) =
+        job.spec.latest_start_wall_ms().filter(|_| !leased && !all_begun && !job.holds.is_unsettled())
+    {
         standing.deadline = Some(Calendar { due_wall_ms, what: CalendarKind::Deadline(id) });
+    }
+    standing.bound = job.origin().filter(|origin| origin.return_after_ms > 0).map(|_| id);
+    if job.spec.abroad().is_some() {
+        standing.loan = job.loan().map(|loan| ((loan.partner, loan.id), id));
+        let is_free = !job.holds.anywhere() && !job.holds.away && job.stop().is_none();
+        let has_task = array.is_none_or(|(array, progress)| progress.room(array, settings) > 0);
+        let is_pending = task.is_none_or(|task| task.phase == Phase::Pending);
+        standing.leaver = (is_free && has_task && is_pending).then(|| job.place_among_leavers(id));
     }
     match task.map_or(&Phase::Pending, |task| &task.phase) {
         // The array's last tasks have begun, so nothing of it waits.
@@ -365,6 +380,21 @@ impl Index {
         self.dependants.range((parent, JobId(0))..).next().is_some_and(|pair| pair.0 == parent)
     }
 
+    fn move_abroad(&mut self, old: &Standing, new: &Standing) {
+        if let Some(leaver) = old.leaver {
+            self.leavers.remove(&leaver);
+        }
+        if let Some((loan, _)) = old.loan {
+            self.loans.remove(&loan);
+        }
+        if let Some(guest) = old.bound {
+            self.bound.remove(&guest);
+        }
+        self.leavers.extend(new.leaver);
+        self.loans.extend(new.loan);
+        self.bound.extend(new.bound);
+    }
+
     fn move_standing(&mut self, old: Standing, new: Standing) {
         if old == new {
             return;
@@ -373,6 +403,7 @@ impl Index {
             old.owner.into_iter().for_each(|owner| count(&mut self.live, owner, false));
             new.owner.into_iter().for_each(|owner| count(&mut self.live, owner, true));
         }
+        self.move_abroad(&old, &new);
         if let Some(waiter) = old.queue {
             self.dequeue(&waiter);
         }

@@ -18,7 +18,7 @@ use crate::turns::gpus_of;
 
 const AVOIDED_NODES: usize = 8;
 /// Attempts of a task that are remembered: all of a job that fails, is moved and makes room within reason.
-const ATTEMPT_ROWS: usize = 20;
+pub(crate) const ATTEMPT_ROWS: usize = 20;
 /// The same at feature level 1.
 const FIRST_ATTEMPT_ROWS: usize = 4;
 /// Longest text taken from a command, in bytes; the rest is cut off.
@@ -242,7 +242,9 @@ impl State {
             text: String::new(),
             in_vain: false,
         });
-        let stopped = self.jobs.get(&lease.task.job).is_some_and(|job| self.is_stopped(&job.value));
+        // A guest is stopped so that it goes back: work that it has done counts.
+        let is_stopped = |job: &Job| self.is_stopped(job) && job.origin().is_none();
+        let stopped = self.jobs.get(&lease.task.job).is_some_and(|job| is_stopped(&job.value));
         let verdict = if stopped { verdict } else { soften(lease, verdict) };
         if let Some(job) = self.jobs.get(&lease.task.job) {
             let tenant = job.value.tenant;
@@ -298,14 +300,18 @@ impl State {
             0 => 0,
             nth => retry::backoff_ms(spec, nth, ctx.salt, lease.task, lease.attempt),
         };
+        let excused_out = task.excused_in_row.saturating_add(1) >= settings.excused_in_row
+            || task.used.excused().saturating_add(1) >= settings.excused_in_sum;
+        let is_excused = verdict.kind.is_of_machine() || verdict.kind == VerdictKind::LaunchNode;
+        // In place of a hold, which no user here would end, a guest goes back.
+        let goes_back = excused_out && is_excused && job.origin().is_some();
         Some(CloseFacts {
-            stop: self.is_stopped(job),
+            stop: self.is_stopped(job) && !job.holds.is_unsettled() || goes_back,
             retry_left: wanted
                 && !verdict.in_vain
                 && !is_short_of_memory(job, task, lease, verdict)
                 && task.used.retries < spec.max,
-            excused_out: task.excused_in_row.saturating_add(1) >= settings.excused_in_row
-                || task.used.excused().saturating_add(1) >= settings.excused_in_sum,
+            excused_out,
             not_before_ms: self.meta.clock_ms.saturating_add(wait_ms),
             refused: self.is_refused(job, verdict),
         })
@@ -334,6 +340,7 @@ impl State {
             preemptor: verdict.preemptor.filter(|_| preempted),
             lost_gpu_ms: loss.gpu_ms,
             consumed: lease.consumed,
+            stay: None,
         };
         let cause = row.cause();
         if let Some(rank) = lease.consumed.starved.filter(|_| cause.is_some()) {
@@ -383,10 +390,15 @@ impl State {
         if result.outcome != TaskOutcome::Skipped {
             self.book_wait(task.job, false);
         }
+        self.end_guest(task.job, &result);
         self.tasks.update(&task, |task| task.value.result = Some(result));
         let outcome = end.outcome;
         let job = self.jobs.update(&task.job, |job| {
             job.value.ended = Some(Box::new(end));
+            // After a restore an attempt that ran here may end the job beside a loan that was taken up.
+            if std::mem::take(&mut job.value.holds.away) {
+                job.value.lending_mut().loan = None;
+            }
             (job.value.tenant, job.value.element())
         });
         let Some((tenant, element)) = job else { return };

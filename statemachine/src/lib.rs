@@ -29,6 +29,7 @@ mod lacks;
 mod lease;
 pub mod ledger;
 pub mod license;
+pub mod loans;
 pub mod machine_keys;
 pub mod mail;
 mod needs;

@@ -55,6 +55,8 @@ pub struct State {
     pub totals: Table<String, Totals>,
     /// Other clusters that this one trusts, by name.
     pub partners: Table<String, Partner>,
+    /// The jobs that they have lent to this one.
+    pub guests: Table<GuestKey, Guest>,
     /// Last token granted for each GPU, for `/fencing/gpu/`.
     pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
     pub index: Index,
@@ -130,6 +132,21 @@ pub struct Index {
     pub leased: OrdSet<(SessionId, String)>,
     /// Bytes of all of clients' own keys and their values.
     pub user_bytes: u64,
+    /// Jobs that may run in another cluster, and wait for room alone.
+    pub leavers: OrdSet<Leaver>,
+    /// Jobs that are lent, by the partner and the loan.
+    pub loans: OrdMap<([u8; 16], Token), JobId>,
+    /// Guests that may live only while their home is heard.
+    pub bound: OrdSet<JobId>,
+}
+
+/// Sorts by priority descending, then submission.
+pub type Leaver = (std::cmp::Reverse<i32>, u64, JobId);
+
+impl Job {
+    pub(crate) fn place_among_leavers(&self, id: JobId) -> Leaver {
+        (std::cmp::Reverse(self.spec.priority), self.seq, id)
+    }
 }
 
 /// The start or the end of a parent.

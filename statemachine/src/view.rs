@@ -29,6 +29,11 @@ pub struct JobView {
     pub verdict_text: String,
 }
 
+/// A partner's machine. No name of this cluster's own has a slash.
+pub fn machine_abroad(cluster: &str, name: &str) -> String {
+    format!("{cluster}/{name}")
+}
+
 /// The shown state of `job`.
 pub(crate) fn task_view(state: &State, job: &Job, task: Option<&Task>) -> TaskView {
     let mut view = TaskView {
@@ -45,7 +50,14 @@ pub(crate) fn task_view(state: &State, job: &Job, task: Option<&Task>) -> TaskVi
         Phase::Pending if job.array().is_some_and(|(_, progress)| progress.open > 0) => {
             view.state = ShownState::Running
         }
-        Phase::Pending => view.holds = job.holds,
+        Phase::Pending => match job.loan().and_then(|loan| Some((loan, loan.live.as_ref()?))) {
+            Some((loan, live)) => {
+                view.state = if live.started_ms.is_some() { ShownState::Running } else { ShownState::Starting };
+                view.token = Some(loan.token(live.attempt));
+                view.ending = state.is_stopped(job).then_some(VerdictKind::Cancelled);
+            }
+            None => view.holds = job.holds,
+        },
         Phase::Retrying { not_before_ms } => {
             view.state = ShownState::Retrying;
             view.not_before_ms = Some(*not_before_ms);
@@ -131,6 +143,14 @@ impl State {
         self.nodes.get(&node).map_or_else(removed, |node| &node.value.name)
     }
 
+    /// The names of an attempt's machines, by rank.
+    pub fn machines_of(&self, row: &AttemptRow) -> Vec<String> {
+        match &row.stay {
+            Some(stay) => stay.machines.iter().map(|name| machine_abroad(&stay.cluster, name)).collect(),
+            None => row.nodes.iter().map(|node| self.node_name(*node).to_owned()).collect(),
+        }
+    }
+
     pub(crate) fn gpu_uuid(&self, node: NodeId, slot: u8) -> Option<GpuUuid> {
         self.nodes.get(&node)?.value.gpus.get(usize::from(slot)).map(|gpu| gpu.uuid)
     }
@@ -142,10 +162,16 @@ impl State {
             _ => None,
         });
         let last = task.and_then(|task| task.attempts.back());
-        let nodes: Vec<NodeId> = match (lease, last) {
-            (Some(lease), _) => lease.parts.iter().map(|part| part.node).collect(),
-            (None, Some(row)) => row.nodes.clone(),
-            (None, None) => Vec::new(),
+        let abroad = job.loan().and_then(|loan| Some((&loan.cluster, loan.live.as_ref()?)));
+        let (nodes, started_ms) = match (lease, abroad, last) {
+            (Some(lease), ..) => {
+                (lease.parts.iter().map(|part| self.node_name(part.node).to_owned()).collect(), lease.began_ms())
+            }
+            (None, Some((cluster, live)), _) => {
+                (live.machines.iter().map(|(name, _)| machine_abroad(cluster, name)).collect(), live.started_ms)
+            }
+            (None, None, Some(row)) => (self.machines_of(row), row.started_ms),
+            (None, None, None) => (Vec::new(), None),
         };
         JobView {
             job: id,
@@ -157,8 +183,8 @@ impl State {
             submitted_wall_ms: job.submitted_wall_ms,
             task: view,
             stopping: job.stop().is_some() && job.ended.is_none(),
-            nodes: nodes.into_iter().map(|node| self.node_name(node).to_owned()).collect(),
-            started_ms: lease.map_or_else(|| last.and_then(|row| row.started_ms), Lease::began_ms),
+            nodes,
+            started_ms,
             retries_used: task.map_or(0, |task| task.used.retries),
             retries_max: job.spec.retry.max,
             excused: task.map_or(0, |task| task.used.excused()),

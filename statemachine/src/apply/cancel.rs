@@ -20,13 +20,18 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<R
         return cancel_tasks::apply(state, ctx, array, &[(index, index)]);
     }
     let job = owned::live_job(state, ctx, id)?;
-    if job.stop().is_some() {
+    // A guest may have been stopped only from starting again.
+    if job.stop().is_some() && job.origin().is_none_or(|origin| origin.is_cancelled) {
         return DONE;
     }
     state.change_job(ctx, id, |state, ctx| {
         let by = state.intern_user(ctx.actor);
         let stop = Stop { by, rev: ctx.rev };
-        state.jobs.update(&id, |job| job.value.rare.get_or_insert_default().stop = Some(stop));
+        state.jobs.update(&id, |job| {
+            let rare = job.value.rare.get_or_insert_default();
+            rare.stop = Some(stop);
+            rare.origin.iter_mut().for_each(|origin| origin.is_cancelled = true);
+        });
         state.begin_sweep(id);
         stop_task(state, ctx, id, ctx.actor);
     });
@@ -60,8 +65,10 @@ pub(super) fn sweep(state: &mut State, salt: u64, steps: u32) -> u32 {
 fn stop_task(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, by: &str) {
     let task = TaskKey::only(id);
     if let Some(Phase::Leased { token }) = state.tasks.get(&task).map(|task| task.value.phase.clone()) {
+        let is_unsettled = state.jobs.get(&id).is_some_and(|job| job.value.holds.is_unsettled());
+        let verdict = if is_unsettled { VerdictKind::Preempted } else { VerdictKind::Cancelled };
         // An earlier verdict stands; `stop` still keeps the task from returning to the queue.
-        let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Cancelled, format!("cancelled by {by}")));
+        let _ = state.decide(ctx, token, Ruling::new(verdict, format!("cancelled by {by}")));
         return;
     }
     state.end_unstarted(ctx, task, By::Cancel, None);
@@ -69,8 +76,14 @@ fn stop_task(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, by: &str) {
 
 impl State {
     /// Ends a task that has no lease, with a result that no attempt committed. For an array, ends all tasks that have
-    /// not started.
+    /// not started. While a partner cluster may run the job its end is put off: `lend` comes back to it.
     pub(crate) fn end_unstarted(&mut self, ctx: &mut Ctx<'_>, key: TaskKey, by: By, cause: Option<EndCause>) {
+        if self.jobs.get(&key.job).is_some_and(|job| job.value.holds.is_unsettled()) {
+            if let Some(EndCause::Parent(parent)) = cause {
+                self.jobs.update(&key.job, |job| job.value.lending_mut().skipped_by = Some(parent));
+            }
+            return;
+        }
         if self.jobs.get(&key.job).is_some_and(|job| job.value.array().is_some()) {
             if let Some(Phase::Ended { outcome }) = transition::next(&Phase::Pending, by).map(|next| next.phase) {
                 self.end_rest(ctx, key.job, outcome, cause);

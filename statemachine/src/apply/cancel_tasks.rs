@@ -4,8 +4,8 @@
 //! begun are kept as ranges of numbers in the array's [`Progress`]: they count as CANCELLED at once, never become jobs,
 //! and the array goes on with the task behind them.
 //!
-//! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks have ended), NOT_OWNER, and LIMIT for too many
-//! ranges. A second cancel of tasks that still run is accepted and changes nothing.
+//! Refuses INVALID_SPEC, NOT_FOUND, ALREADY_ENDED (all named tasks have ended), NOT_OWNER, CONFLICT while a restored
+//! cluster asks its partners, and LIMIT for too many ranges. A second cancel of tasks that still run is accepted and changes nothing.
 
 use super::{hold_tasks, owned};
 use crate::command::{Code, Rejection, Reply};
@@ -38,6 +38,10 @@ pub(super) fn apply(
     let unbegun = if progress.rest.is_some() { Vec::new() } else { common(&progress.unbegun(array), &named) };
     if unbegun.is_empty() && open != Some(Open::Runs) {
         return if open.is_some() { DONE } else { Err(ended(state, id, array, &named)) };
+    }
+    if job.holds.is_unsettled() && !unbegun.is_empty() {
+        let detail = format!("a partner may run tasks of array {id} that this restored cluster does not know of yet");
+        return Err(Rejection::new(Code::Conflict, detail));
     }
     let mut progress = progress.clone();
     progress.cancel(&unbegun);

@@ -1,23 +1,26 @@
-//! Federate: the cluster's name and its partners. No key changes, and no job.
+//! Federate: the cluster's name and its partners. `lend` and `host` have the two sides of loans.
 //!
 //! Refuses INVALID_SPEC, LIMIT, INVITATION_REFUSED, NOT_FOUND, and CONFLICT: the cluster has no name, a name or an id is
 //! taken, or a cluster with partners would get another name.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::names::is_slug;
-use crate::command::{Code, Rejection, Reply};
-use crate::ctx::DONE;
-use crate::federation::{Federate, INVITATION_MS};
+use super::{host, lend, tenant};
+use crate::command::{Code, Rejection, Reply, SetTenant};
+use crate::ctx::{Ctx, DONE};
+use crate::federation::{ADDRESSES, Federate, INVITATION_MS, PARTNERS};
+use crate::id::Token;
 use crate::lease::clip;
-use crate::record::{Partner, PartnerInvitation, Whereabouts};
+use crate::record::{GuestKey, Hosting, Partner, PartnerInvitation, Whereabouts};
 use crate::state::State;
 
-const PARTNERS: usize = 128;
 const INVITATIONS: usize = 128;
-/// Of one partner.
-const ADDRESSES: usize = 16;
 const ADDRESS_BYTES: usize = 300;
+/// Prices of a cluster, and its data sets: both are in each summary.
+const ADVERTISED: usize = 32;
 
-pub(super) fn apply(state: &mut State, change: &Federate) -> Result<Reply, Rejection> {
+pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &Federate) -> Result<Reply, Rejection> {
     match change {
         Federate::Set { name, region } => set(state, name.as_ref(), region.as_ref())?,
         Federate::Invite { secret } => invite(state, secret)?,
@@ -27,13 +30,95 @@ pub(super) fn apply(state: &mut State, change: &Federate) -> Result<Reply, Rejec
             state.partners.insert(name.clone(), partner.clone());
         }
         Federate::Heard { cluster, place } => heard(state, cluster, place)?,
-        Federate::Leave { name } => {
-            let cluster = state.partners.get(name).map(|partner| partner.cluster).ok_or_else(|| unknown(name))?;
-            state.partners.remove(name);
-            end_invitation(state, &cluster);
+        Federate::Leave { name } => leave(state, name)?,
+        Federate::Left { name } => {
+            host::dismiss(state, ctx, id_of(state, name)?, &format!("{name} has ended the partnership"));
+            leave(state, name)?;
         }
+        Federate::Advertise { prices, data } => advertise(state, prices.as_ref(), data.as_ref())?,
+        Federate::Host { name, hosting } => set_hosting(state, name, hosting.as_ref())?,
+        Federate::WriteOff { name } => write_off(state, ctx, name)?,
+        Federate::Lend(lends) => lend::lend(state, ctx, lends),
+        Federate::Learn { name, statement } => lend::learn(state, ctx, name, statement),
+        Federate::TakeBack { name, loans } => {
+            let remark = format!("{name} was not heard within the job's --return-after");
+            lend::take_back(state, ctx, id_of(state, name)?, loans, &remark);
+        }
+        Federate::TakeIn { name, intake } => host::take_in(state, ctx, name, intake),
+        Federate::Lapse(jobs) => host::lapse(state, ctx, jobs),
     }
     DONE
+}
+
+fn id_of(state: &State, name: &String) -> Result<[u8; 16], Rejection> {
+    state.partners.get(name).map(|partner| partner.cluster).ok_or_else(|| unknown(name))
+}
+
+fn leave(state: &mut State, name: &String) -> Result<(), Rejection> {
+    let home = id_of(state, name)?;
+    if state.has_dealings(name) {
+        state.partners.update(name, |partner| partner.is_leaving = true);
+        return Ok(());
+    }
+    let filed: Vec<Token> = state.guests_of(home, true).map(|(loan, _)| loan).collect();
+    for loan in filed {
+        state.guests.remove(&GuestKey { home, is_filed: true, loan });
+    }
+    state.partners.remove(name);
+    end_invitation(state, &home);
+    Ok(())
+}
+
+/// The partner stays: should it come back, it hears that its loans are over.
+fn write_off(state: &mut State, ctx: &mut Ctx<'_>, name: &String) -> Result<(), Rejection> {
+    match id_of(state, name) {
+        Ok(partner) => {
+            let loans: Vec<Token> = state.loans_to(partner).map(|(_, _, loan)| loan.id).collect();
+            let remark = format!("{} wrote {name} off", ctx.actor);
+            lend::take_back(state, ctx, partner, &loans, &remark);
+            host::dismiss(state, ctx, partner, &remark);
+        }
+        // A restored cluster has heard of it from another partner.
+        Err(_) if state.meta.federation.asking.contains(name) => {}
+        Err(unknown) => return Err(unknown),
+    }
+    lend::stop_asking(state, ctx, name);
+    Ok(())
+}
+
+fn advertise(
+    state: &mut State,
+    prices: Option<&BTreeMap<String, u32>>,
+    data: Option<&BTreeSet<String>>,
+) -> Result<(), Rejection> {
+    let own = &mut state.meta.federation;
+    let (prices, data) = (prices.unwrap_or(&own.prices).clone(), data.unwrap_or(&own.data).clone());
+    if prices.len().max(data.len()) > ADVERTISED {
+        return refuse(Code::Limit, format!("a cluster has at most {ADVERTISED} prices, and as many data sets"));
+    }
+    prices.keys().try_for_each(|name| check_slug("GPU type", name))?;
+    data.iter().try_for_each(|name| check_slug("data set", name))?;
+    (own.prices, own.data) = (prices, data);
+    Ok(())
+}
+
+fn set_hosting(state: &mut State, name: &String, hosting: Option<&Hosting>) -> Result<(), Rejection> {
+    id_of(state, name)?;
+    if let Some(Hosting { account, tenant }) = hosting {
+        let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
+        if !(1..=64).contains(&account.len()) || !account.chars().all(is_plain) || account == "root" {
+            let what = "must be 1 to 64 of letters, digits and . _ - @, and not root";
+            return refuse(Code::InvalidSpec, format!("account is {:?}, {what}", clip(account)));
+        }
+        match state.index.tenant_by_name.get(tenant) {
+            Some(id) => tenant::check_member(state, account, *id)?,
+            None => {
+                drop(tenant::set(state, &SetTenant { name: tenant.clone(), create: true, ..SetTenant::default() })?)
+            }
+        }
+    }
+    state.partners.update(name, |partner| partner.hosting = hosting.cloned());
+    Ok(())
 }
 
 fn refuse(code: Code, detail: impl Into<String>) -> Result<(), Rejection> {

@@ -9,7 +9,7 @@
 //! user may only repeat a release that the restore forgot. The hold for an orphan ends by itself. Of an array
 //! it also releases the tasks that were held before they began.
 //!
-//! Requeue ends a running attempt as PREEMPTED and cuts a backoff short. It refuses ALREADY_DECIDED if the attempt has
+//! Requeue ends a running attempt as PREEMPTED and cuts a backoff short; a lent job is called back. It refuses ALREADY_DECIDED if the attempt has
 //! a verdict, and CONFLICT for an array.
 //!
 //! All refuse NOT_FOUND, ALREADY_ENDED, NOT_OWNER.
@@ -70,6 +70,10 @@ pub(super) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
     if owned::live_job(state, ctx, id)?.array().is_some() {
         let detail = format!("job {id} is an array: requeue those of its tasks that run");
         return Err(Rejection::new(Code::Conflict, detail));
+    }
+    if state.jobs.get(&id).is_some_and(|job| job.value.holds.away) {
+        state.jobs.update(&id, |job| job.value.lending_mut().loan.iter_mut().for_each(|loan| loan.is_recalled = true));
+        return DONE;
     }
     let task = TaskKey::only(id);
     match state.tasks.get(&task).map(|task| task.value.phase.clone()) {

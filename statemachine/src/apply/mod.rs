@@ -3,6 +3,7 @@
 //!
 //! A command checks everything before it changes anything, so a refused command has changed nothing.
 
+mod abroad;
 mod calendar;
 mod cancel;
 mod cancel_tasks;
@@ -16,8 +17,10 @@ mod gpu_admin;
 mod gpu_health;
 mod hold;
 mod hold_tasks;
+mod host;
 mod invitation;
 mod lease_due;
+mod lend;
 mod license;
 mod lock;
 mod member;
@@ -222,7 +225,7 @@ impl State {
             Command::SetLicense { name, count } => license::set(self, name, *count),
             Command::SetPartition { name, partition } => partition::set(self, name, partition.as_ref()),
             Command::Traced { rev } => traced::apply(self, *rev),
-            Command::Federate(change) => federate::apply(self, change),
+            Command::Federate(change) => federate::apply(self, ctx, change),
         }
     }
 

@@ -16,6 +16,7 @@ use crate::domain::Level;
 use crate::event::Change;
 use crate::fit::{self, NoFit};
 use crate::id::*;
+use crate::loans;
 use crate::record::*;
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
@@ -69,13 +70,7 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, R
                 task.value.phase = next.phase;
                 task.value.attempt = place.attempt;
             }
-            match &mut task.value.fence {
-                Some(fence) => {
-                    fence.value = token;
-                    fence.bump(ctx.rev);
-                }
-                none => *none = Some(Versioned::new(ctx.rev, token)),
-            }
+            task.value.raise_fence(token, ctx.rev);
         });
         take_parts(state, token, tenant, &lease);
         if let Some(job) = state.jobs.get(&task.job) {
@@ -83,6 +78,11 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, R
         }
         fence_gpus(state, ctx, task, token, &lease);
         state.note_begin(task.job, token);
+        // With this attempt a guest has used up the tokens of its loan.
+        if place.attempt >= loans::ATTEMPTS && state.jobs.get(&task.job).is_some_and(|job| job.value.origin().is_some())
+        {
+            state.stop_guest(task.job, ctx.rev);
+        }
         state.leases.insert(token, Versioned::new(ctx.rev, lease));
     });
     Ok(token)

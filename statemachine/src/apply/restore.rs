@@ -9,6 +9,7 @@
 //! | started other attempts of known jobs | each live job is on hold `restore` until such an attempt's lease is over |
 //! | registered agents again | epochs jump: every agent must register anew and list what runs |
 //! | started work on machines | a machine takes no work until its agent has registered |
+//! | lent jobs to partners, or run theirs | rules 5 and 6 of `loans` |
 //! | given locks to other clients | every session ends: a lock must be acquired again, with a new token |
 //!
 //! Leases in the backup stay: the agent reports whether they run, ended or are dead, or falls silent. A running attempt
@@ -19,7 +20,7 @@
 //!
 //! Refuses GENERATION_STALE, LIMIT. Its work is not bounded: it runs once, before there are clients.
 
-use super::session;
+use super::{host, lend, session};
 use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, DONE};
 use crate::id::*;
@@ -52,6 +53,11 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
     begin_generation(state, ctx, generation, next_job);
     state.meta.token.0 += u64::from(within_ms) * TOKENS_APART;
     hold_live_jobs(state, ctx);
+    if !state.meta.federation.name.is_empty() {
+        state.meta.federation.life = state.meta.token;
+        lend::begin_asking(state, ctx);
+        host::stop_guests(state, ctx);
+    }
     distrust_nodes(state, ctx);
     end_sessions(state, ctx)?;
     end_watches(state, ctx);
@@ -145,7 +151,11 @@ pub(super) fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, limit: u32) {
 
 /// How long after the restore an attempt that the backup does not know may still be alive.
 pub(crate) fn span_ms(job: &Job) -> u64 {
-    let ttl_ms = job.spec.lease_ttl_ms;
+    lease_span_ms(job.spec.lease_ttl_ms)
+}
+
+/// The same for a lease of this length.
+pub(crate) fn lease_span_ms(ttl_ms: u64) -> u64 {
     ttl_ms.saturating_add(ttl_ms.saturating_mul(DRIFT_PERCENT) / 100).saturating_add(KILL_MARGIN_MS)
 }
 

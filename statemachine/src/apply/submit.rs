@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{calendar, dependents, license, names, reservation, tenant};
+use super::{abroad, calendar, dependents, license, names, reservation, tenant};
 use crate::command::{Code, Rejection, Reply, SubmitJob};
 use crate::ctx::Ctx;
 use crate::event::Change;
@@ -51,6 +51,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
     check_fields(state, submit)?;
     check_shape(&submit.spec.shape, &state.meta.settings)?;
     check_machines(state, &submit.spec.shape)?;
+    abroad::check(state, submit)?;
     state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), names::FOR_MACHINES)?;
     check_room(state, submit)?;
     check_pending(state, ctx.actor, tenant)?;
@@ -71,6 +72,8 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
     state.keep_to_directory(&mut spec.shape, &submit.body);
     let paced = (parents.paced != 0).then_some(Paced { parents: parents.paced, freed: 0, due: true });
     let progress = Progress { paced, ..Progress::default() };
+    let own = &state.meta.federation;
+    let is_elsewhere = spec.abroad().is_some_and(|abroad| !abroad.allows(&own.name, &own.region));
     let mut job = Job {
         spec,
         tenant,
@@ -87,7 +90,8 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
             user: submit.hold,
             begin: submit.spec.begin_wall_ms() > state.meta.wall_ms,
             after: parents.unmet != 0,
-            restore: false,
+            elsewhere: is_elsewhere,
+            ..Holds::default()
         },
         rare: (tasks > 0).then(|| Box::new(Rare { role: Some(ArrayRole::Whole(progress)), ..Rare::default() })),
         ended: None,

@@ -21,10 +21,12 @@ use crate::state::State;
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Result<Reply, Rejection> {
     let id = update.job;
     let job = owned::live_job(state, ctx, id)?;
-    let token = match state.tasks.get(&TaskKey::only(id)).map(|task| &task.value.phase) {
-        Some(Phase::Leased { token }) => Some(*token),
-        _ => None,
-    };
+    if let Some(Loan { cluster, .. }) = job.loan() {
+        let detail =
+            format!("job {id} is lent to {cluster}: hold and requeue it, which brings it back, then change it");
+        return Err(Rejection::new(Code::Conflict, detail));
+    }
+    let token = state.lease_of(id);
     let mut spec = job.spec.clone();
     if let Some(limit_ms) = update.limit_ms {
         let lease = token.and_then(|token| state.leases.get(&token));

@@ -120,6 +120,13 @@ pub const FIELDS: &[Field] = &[
     Field { number: 91, of: "Attached", name: "mail", level: 2 },
     Field { number: 92, of: "Rare", name: "mailed_begin", level: 2 },
     Field { number: 93, of: "Meta", name: "federation", level: 2 },
+    Field { number: 94, of: "Terms", name: "abroad", level: 2 },
+    Field { number: 95, of: "Rare", name: "lending", level: 2 },
+    Field { number: 96, of: "Rare", name: "origin", level: 2 },
+    Field { number: 97, of: "Holds", name: "away", level: 2 },
+    Field { number: 98, of: "Holds", name: "elsewhere", level: 2 },
+    Field { number: 99, of: "Holds", name: "partners", level: 2 },
+    Field { number: 100, of: "AttemptRow", name: "stay", level: 2 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

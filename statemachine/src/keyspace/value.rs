@@ -42,6 +42,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         nice,
         licenses,
         again_of,
+        abroad,
     } = terms.as_deref().unwrap_or(&no_terms);
     // Only an open shape can be doubled.
     let doublings = job.spec.doublings();
@@ -82,6 +83,7 @@ pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> S
         "deadline_wall_ms": (*deadline_wall_ms != 0).then_some(deadline_wall_ms),
         "after": after(parents),
         "again_of": (again_of.0 != 0).then_some(again_of.0),
+        "abroad": abroad.as_ref().map(|abroad| json!({ "clusters": abroad.clusters, "region": abroad.region })),
         "reservation": (!reservation.is_empty()).then_some(reservation),
         "array": array.as_ref().map(|array| json!({ "ranges": array.ranges, "throttle": array.throttle })),
         "array_job_id": job.element().map(|element| element.array.0),

@@ -85,12 +85,14 @@ impl State {
             progress.has_only_held(array) || progress.paced.is_some_and(|paced| paced.freed <= progress.next_number())
         });
         let ms = u64::try_from(self.meta.wall_ms.saturating_sub(job.eligible_wall_ms())).unwrap_or(0);
-        (self.is_unstarted(id, job) && !job.holds.any() && !is_kept).then_some((job.tenant, ms))
+        (self.is_unstarted(id, job) && !job.holds.anywhere() && !is_kept).then_some((job.tenant, ms))
     }
 
     /// Notes that the job's last hold has ended.
     pub(crate) fn note_eligible(&mut self, id: JobId) {
-        if self.keeps_accounts() && self.jobs.get(&id).is_some_and(|job| self.is_unstarted(id, &job.value)) {
+        // A job that comes back from a partner has waited all along.
+        let is_new = |job: &Job| self.is_unstarted(id, job) && job.lending().is_none();
+        if self.keeps_accounts() && self.jobs.get(&id).is_some_and(|job| is_new(&job.value)) {
             let wall_ms = self.meta.wall_ms;
             self.jobs.update(&id, |job| job.value.rare.get_or_insert_default().eligible_wall_ms = wall_ms);
         }

@@ -1,8 +1,9 @@
 //! Jobs, without their specs.
 
+use planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
-use super::{Array, ArrayRole, Changed, Element, JobSpec, Progress};
+use super::{Array, ArrayRole, Changed, Element, JobSpec, Lending, Origin, Progress};
 use crate::encoding::grown::Grown;
 use crate::id::*;
 
@@ -45,6 +46,12 @@ pub struct Rare {
     /// If the job asks for mail at its begin: the token of its first grant, for an array of any task's.
     #[serde(with = "Grown::<92>")]
     pub mailed_begin: Option<Token>,
+    /// Set once the job was lent to a partner cluster.
+    #[serde(with = "Grown::<95>")]
+    pub lending: Option<Box<Lending>>,
+    /// Set if a partner cluster has lent the job to this one.
+    #[serde(with = "Grown::<96>")]
+    pub origin: Option<Box<Origin>>,
 }
 
 impl Job {
@@ -102,11 +109,31 @@ pub struct Holds {
     pub after: bool,
     /// The cluster was restored from a backup: an attempt that the backup does not know may still run.
     pub restore: bool,
+    /// The job is lent to a partner cluster.
+    #[serde(with = "Grown::<97>")]
+    pub away: bool,
+    /// The job may run in other clusters alone.
+    #[serde(with = "Grown::<98>")]
+    pub elsewhere: bool,
+    /// The cluster was restored from a backup, and a partner has not yet said whether it has the job.
+    #[serde(with = "Grown::<99>")]
+    pub partners: bool,
 }
 
 impl Holds {
+    /// The job must not start in this cluster.
     pub fn any(self) -> bool {
-        self.launch || self.orphan || self.user || self.begin || self.after || self.restore
+        self.anywhere() || self.elsewhere || self.away && !planted(Bug::StartWhileAway)
+    }
+
+    /// It waits for something else than room, in whichever cluster.
+    pub fn anywhere(self) -> bool {
+        self.launch || self.orphan || self.user || self.begin || self.after || self.restore || self.partners
+    }
+
+    /// A partner cluster may run the job, so it must not end here.
+    pub fn is_unsettled(self) -> bool {
+        self.away || self.partners && !planted(Bug::CancelledAtOnce)
     }
 
     /// The names of the holds that are set.
@@ -118,6 +145,9 @@ impl Holds {
             (self.begin, "BEGIN"),
             (self.after, "AFTER"),
             (self.restore, "RESTORE"),
+            (self.away, "AWAY"),
+            (self.elsewhere, "ELSEWHERE"),
+            (self.partners, "PARTNERS"),
         ];
         words.into_iter().filter(|word| word.0).map(|word| word.1).collect()
     }

@@ -1,8 +1,11 @@
 //! A cluster among others: its own name, and its partners.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+
+use crate::id::Token;
 
 /// What a cluster has of its own in a federation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,6 +14,16 @@ pub struct Federation {
     pub name: String,
     pub region: String,
     pub invitations: Vec<PartnerInvitation>,
+    /// Of a GPU hour for partners, in hundredths, by GPU type.
+    pub prices: BTreeMap<String, u32>,
+    /// Names of the data sets that its machines have.
+    pub data: BTreeSet<String>,
+    /// The token counter at its last restore from a backup: it grows with each one.
+    pub life: Token,
+    /// Clusters that have not said since then which of its jobs they have.
+    pub asking: BTreeSet<String>,
+    /// The longest lease of those jobs.
+    pub asking_lease_ms: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +44,39 @@ pub struct Partner {
     /// What the admin typed to join it, such as the address of a load balancer; empty if this cluster invited it.
     pub given: Vec<String>,
     pub place: Whereabouts,
+    /// How its jobs run here; `None` = none does.
+    pub hosting: Option<Hosting>,
+    /// Nothing new is lent either way, and it is removed once no loan is open.
+    pub is_leaving: bool,
+    /// The newest one that was heard.
+    pub life: Token,
+    /// Its loans up to this one get no guest any more.
+    pub refused: Token,
+    /// The names of its own partners, kept for the case that it is restored.
+    pub partners: Vec<String>,
+}
+
+impl Partner {
+    pub fn new(cluster: [u8; 16], key: PairKey, given: Vec<String>, place: Whereabouts) -> Self {
+        let (life, refused, partners) = Default::default();
+        Self { cluster, key, given, place, hosting: None, is_leaving: false, life, refused, partners }
+    }
+
+    /// How a new job of the partner with this name would run here, or what that partner is told.
+    pub fn hosting(&self, name: &str) -> Result<&Hosting, String> {
+        match &self.hosting {
+            _ if self.is_leaving => Err(format!("it ends its partnership with {name}")),
+            Some(hosting) => Ok(hosting),
+            None => Err(format!("it runs no jobs of {name}: its admin allows that with ares clusters host {name}")),
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hosting {
+    /// The user of all its guests.
+    pub account: String,
+    pub tenant: String,
 }
 
 /// Where a partner is, as it tells itself.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::selector::Selector;
 use super::topology::Topology;
-use super::{Array, Attached, Counts, Job};
+use super::{Abroad, Array, Attached, Counts, Job};
 use crate::encoding::grown::Grown;
 use crate::id::{GpuTypeId, JobId, Revision};
 
@@ -59,6 +59,9 @@ pub struct Terms {
     /// The job that this one runs again, whole or in part; 0 = none.
     #[serde(with = "Grown::<71>")]
     pub again_of: JobId,
+    /// The clusters that the job may run in; `None` = its own alone.
+    #[serde(with = "Grown::<94>")]
+    pub abroad: Option<Box<Abroad>>,
 }
 
 /// The last change of a job's spec.
@@ -176,6 +179,7 @@ impl JobSpec {
             reservation: terms.reservation.clone(),
             licenses: terms.licenses.clone(),
             again_of: JobId(0),
+            abroad: terms.abroad.clone(),
             ..**terms
         });
         let terms = terms.filter(|terms| *terms != Terms::default()).map(Box::new);

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Consumption, TaskOutcome, VerdictKind, Versioned};
+use super::{Consumption, Stay, TaskOutcome, VerdictKind, Versioned};
 use crate::encoding::grown::Grown;
 use crate::id::*;
 
@@ -30,6 +30,18 @@ pub struct Task {
     /// The newest checkpoint that an attempt recorded.
     pub checkpoint: Option<Box<Checkpoint>>,
     pub had: Had,
+}
+
+impl Task {
+    pub(crate) fn raise_fence(&mut self, token: Token, rev: Revision) {
+        match &mut self.fence {
+            Some(fence) => {
+                fence.value = token;
+                fence.bump(rev);
+            }
+            none => *none = Some(Versioned::new(rev, token)),
+        }
+    }
 }
 
 /// A checkpoint from which a later attempt can resume.
@@ -106,6 +118,9 @@ pub struct AttemptRow {
     pub lost_gpu_ms: u64,
     #[serde(with = "Grown::<46>")]
     pub consumed: Consumption,
+    /// Set if it ran in a partner cluster; `nodes` is empty then.
+    #[serde(with = "Grown::<100>")]
+    pub stay: Option<Box<Stay>>,
 }
 
 impl AttemptRow {

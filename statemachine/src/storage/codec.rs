@@ -71,6 +71,7 @@ pub enum Tag {
     Waits = 30,
     Totals = 31,
     Partner = 32,
+    Guest = 33,
 }
 
 // ------------------------------------------------------------------------------------------------------- log entries
@@ -349,6 +350,19 @@ impl StoredKey for TaskKey {
     fn take(bytes: &[u8]) -> Option<Self> {
         let (job, index) = bytes.split_at_checked(8)?;
         Some(Self { job: JobId::take(job)?, index: u32::take(index)? })
+    }
+}
+
+impl StoredKey for crate::record::GuestKey {
+    fn put(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.home);
+        out.push(u8::from(self.is_filed));
+        self.loan.put(out);
+    }
+
+    fn take(bytes: &[u8]) -> Option<Self> {
+        let (home, [filed @ (0 | 1), loan @ ..]) = bytes.split_first_chunk()? else { return None };
+        Some(Self { home: *home, is_filed: *filed == 1, loan: Token::take(loan)? })
     }
 }
 

@@ -422,6 +422,7 @@ fn log_entries_are_encoded_as_they_were() {
         ("devices", devices::told()),
         ("devices.linked", devices::told_linked()),
         ("partners", partners::told()),
+        ("loans", partners::loans()),
         ("updates", updates::told()),
         ("update_job.array_limit", updates::array_limit()),
         ("update_job.needs", updates::needs()),

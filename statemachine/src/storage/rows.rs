@@ -151,4 +151,5 @@ tables! {
     Waits waits;
     Totals totals;
     Partner partners;
+    Guest guests;
 }

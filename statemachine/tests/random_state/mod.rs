@@ -120,9 +120,10 @@ fn change(state: &mut State, random: &mut Random) {
             let account = Account { period, tenant: name(3), gpu_type: name(7), user: name(11) };
             state.totals.insert(name(3), Totals { submitted: count, ..Totals::default() });
             let place = Whereabouts { addresses: vec![name(9)], ca: String::new() };
-            state
-                .partners
-                .insert(name(5), Partner { cluster: [2; 16], key: PairKey([3; 16]), given: Vec::new(), place });
+            state.partners.insert(name(5), Partner::new([2; 16], PairKey([3; 16]), Vec::new(), place));
+            let (home_job, job) = (JobId(count), JobId(1));
+            let guest = Guest { home_job, job, wish: Wish::Keep, why: name(4), last: None, at_ms: count };
+            state.guests.insert(GuestKey { home: [2; 16], is_filed: count % 2 == 1, loan: Token(count % 7) }, guest);
             state.spent.insert(account.clone(), Spent { held_ms: count, ..Spent::default() });
             state.waits.insert(account, Waits { started_ms: count, ..Waits::default() });
             state.queues.insert(QueueId(random.below(9) as u16), Queue { name: random.text(9), tenant: TenantId(1) });

@@ -13,6 +13,7 @@ mod holds;
 mod jobs;
 mod lacks;
 mod limits;
+mod loans;
 mod machine_keys;
 mod machines;
 mod mail;

@@ -20,7 +20,7 @@ fn at(address: &str) -> Whereabouts {
 }
 
 fn partner(id: u8, key: u8) -> Partner {
-    Partner { cluster: [id; 16], key: PairKey([key; 16]), given: Vec::new(), place: at("b1:7401") }
+    Partner::new([id; 16], PairKey([key; 16]), Vec::new(), at("b1:7401"))
 }
 
 fn admit(name: &str, partner: Partner) -> Federate {

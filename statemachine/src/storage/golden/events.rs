@@ -35,7 +35,15 @@ fn changes() -> Vec<Change> {
         token: Some(Token(2)),
         ending: Some(VerdictKind::Lost),
         not_before_ms: Some(3),
-        holds: Holds { launch: false, orphan: true, user: false, begin: false, after: false, restore: false },
+        holds: Holds {
+            launch: false,
+            orphan: true,
+            user: false,
+            begin: false,
+            after: false,
+            restore: false,
+            ..Holds::default()
+        },
         exit: Some(EXIT),
     };
     let lease = LeaseView {

@@ -98,7 +98,15 @@ pub(super) fn job() -> Job {
         submitted_clock_ms: 1 << 33,
         submitted_wall_ms: 1_800_000_000_000,
         seq: 42,
-        holds: Holds { launch: true, orphan: false, user: true, begin: true, after: true, restore: true },
+        holds: Holds {
+            launch: true,
+            orphan: false,
+            user: true,
+            begin: true,
+            after: true,
+            restore: true,
+            ..Holds::default()
+        },
         rare: Some(rare(ArrayRole::Whole(progress()))),
         ended: Some(JobEnd { outcome: TaskOutcome::Succeeded, clock_ms: 5, wall_ms: -6 }.into()),
         unmet: 1 << 63 | 1,
@@ -125,6 +133,7 @@ pub(super) fn attempt(verdict: VerdictKind) -> AttemptRow {
         preemptor: Some(JobId(300)),
         lost_gpu_ms: 1 << 40,
         consumed: Consumption::default(),
+        stay: None,
     }
 }
 

@@ -1,0 +1,248 @@
+//! Jobs that go from their home to a partner cluster: what each of the two keeps of a loan. `loans` has the rules.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::{Consumption, EndCause, Exit, Job, JobSpec, TaskOutcome, VerdictKind};
+use crate::id::*;
+
+/// The clusters that a job may run in, its own among them. The default is any.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Abroad {
+    /// Only these, by name; empty = any.
+    pub clusters: BTreeSet<String>,
+    /// Only those of this region; empty = any.
+    pub region: String,
+    /// The highest price of a GPU hour at a partner, in hundredths.
+    pub max_price: Option<u32>,
+    /// MiB of each data set that the job has to copy where a cluster lacks it.
+    pub data: BTreeMap<String, u64>,
+    /// Home takes the job back from a partner that was silent for so long; 0 = never.
+    pub return_after_ms: u64,
+}
+
+impl Abroad {
+    pub fn names(&self, cluster: &str) -> bool {
+        self.clusters.is_empty() || self.clusters.contains(cluster)
+    }
+
+    pub fn allows(&self, cluster: &str, region: &str) -> bool {
+        self.names(cluster) && (self.region.is_empty() || self.region == region)
+    }
+}
+
+/// What home keeps of a job that may leave.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lending {
+    /// While it is open, the job has the hold `away`.
+    pub loan: Option<Loan>,
+    /// The id of its newest loan.
+    pub newest: Token,
+    /// Loans that a partner had taken, and that came back.
+    pub moves: u16,
+    /// Its attempts in all partners.
+    pub attempts: u32,
+    /// This parent did not end as required, while the job could not be ended.
+    pub skipped_by: Option<JobId>,
+    /// How its last loan ended, if no attempt tells it.
+    pub remark: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Loan {
+    /// A token of home's. The n-th attempt of the guest has the n-th behind it.
+    pub id: Token,
+    pub partner: [u8; 16],
+    /// The partner's name.
+    pub cluster: String,
+    /// The partner's life when the loan was made: no later one takes it.
+    pub to_life: Token,
+    /// The partner takes the job only if it starts within so long; `None` = whenever it starts.
+    pub within_ms: Option<u64>,
+    pub lent_wall_ms: i64,
+    /// Cluster time since which the guest has no attempt.
+    pub waits_since_ms: u64,
+    /// The job's attempts before this loan.
+    pub attempts_before: u32,
+    /// A user has sent the job back to the queue.
+    pub is_recalled: bool,
+    /// How far the guest has come; `None` = the partner has not answered the offer.
+    pub seen: Option<Stamp>,
+    /// The guest's id in the partner; 0 before that answer.
+    pub guest: JobId,
+    /// The attempt that has machines, in home's real time.
+    pub live: Option<Tried>,
+    /// What the job was charged for the guest so far.
+    pub retries: u16,
+    pub gpu_ms: u64,
+}
+
+impl Loan {
+    /// Attempts of the guest that home knows of.
+    pub fn attempts(&self) -> u32 {
+        self.seen.map_or(0, |seen| seen.attempts)
+    }
+
+    /// The fencing token of the guest's attempt with this number.
+    pub fn token(&self, attempt: u32) -> Token {
+        Token(self.id.0.saturating_add(u64::from(attempt)))
+    }
+}
+
+/// Grows with each change of a guest that its home is told of.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Stamp {
+    pub attempts: u32,
+    pub stage: Stage,
+    /// The partner's real time of the newest checkpoint.
+    pub checkpoint_ms: u64,
+}
+
+/// Of the newest attempt.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Stage {
+    Starting,
+    Running,
+    /// Also before the first one.
+    #[default]
+    Over,
+}
+
+/// An attempt of a guest.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tried {
+    /// Counted within the loan, from 1.
+    pub attempt: u32,
+    /// Its lease in the partner.
+    pub lease: Token,
+    /// Their names, with the slots of its GPUs while it holds them.
+    pub machines: Vec<(String, Vec<u8>)>,
+    pub granted_ms: u64,
+    pub started_ms: Option<u64>,
+    pub ended_ms: u64,
+    /// `None` while it has machines.
+    pub verdict: Option<VerdictKind>,
+    pub exit: Option<Exit>,
+    pub text: String,
+    pub consumed: Consumption,
+}
+
+/// Where in a partner an attempt ran.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stay {
+    pub cluster: String,
+    pub guest: JobId,
+    pub lease: Token,
+    pub machines: Vec<String>,
+}
+
+/// What a guest has from its home.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    pub home: [u8; 16],
+    /// Home's name.
+    pub cluster: String,
+    /// The job's id there.
+    pub job: JobId,
+    pub loan: Token,
+    pub attempts_before: u32,
+    /// For the task of an array: that array, the index, and the line that the task is about.
+    pub task: Option<(JobId, u32, String)>,
+    pub return_after_ms: u64,
+    /// Cluster time by which it was promised to start.
+    pub promised_ms: Option<u64>,
+    /// A person of this cluster has cancelled it, which is its result.
+    pub is_cancelled: bool,
+}
+
+/// Sorts the loans of one home that are still under way before those that are filed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct GuestKey {
+    pub home: [u8; 16],
+    /// Home needs it no more, unless it is restored from a copy.
+    pub is_filed: bool,
+    pub loan: Token,
+}
+
+/// What a partner keeps of a loan; it outlasts the guest's job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Guest {
+    pub home_job: JobId,
+    /// 0 = the offer was declined.
+    pub job: JobId,
+    pub wish: Wish,
+    /// Why it has to go, beyond `Wish::Keep`.
+    pub why: String,
+    /// Set when its job has ended.
+    pub last: Option<News>,
+    /// Cluster time of its last change.
+    pub at_ms: u64,
+}
+
+/// What is to become of a guest. A later one takes the place of an earlier one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Wish {
+    Keep,
+    /// An attempt that has machines goes on, and no other one starts.
+    Return,
+    /// That attempt ends as PREEMPTED.
+    Requeue,
+    Cancel,
+}
+
+/// What a partner tells of a guest, in its own real time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct News {
+    pub loan: Token,
+    pub home_job: JobId,
+    pub guest: JobId,
+    pub stamp: Stamp,
+    /// Oldest first.
+    pub tried: Vec<Tried>,
+    pub retries: u16,
+    pub gpu_ms: u64,
+    /// Its path and step, and the attempt that recorded it.
+    pub checkpoint: Option<(String, u64, u32)>,
+    pub end: Option<End>,
+}
+
+/// No process of the guest is left, and none will start.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct End {
+    /// The job's result; `None` = the job goes back.
+    pub outcome: Option<TaskOutcome>,
+    /// The result is that of the guest's last attempt.
+    pub is_by_attempt: bool,
+    pub exit: Option<Exit>,
+    pub cause: Option<EndCause>,
+    pub at_ms: u64,
+    pub why: String,
+}
+
+impl JobSpec {
+    /// `None`: the job stays in its own cluster.
+    pub fn abroad(&self) -> Option<&Abroad> {
+        self.terms.as_ref()?.abroad.as_deref()
+    }
+}
+
+impl Job {
+    pub fn lending(&self) -> Option<&Lending> {
+        self.rare.as_ref()?.lending.as_deref()
+    }
+
+    pub(crate) fn lending_mut(&mut self) -> &mut Lending {
+        self.rare.get_or_insert_default().lending.get_or_insert_default()
+    }
+
+    /// The open one.
+    pub fn loan(&self) -> Option<&Loan> {
+        self.lending()?.loan.as_ref()
+    }
+
+    /// Set if the job is a partner's guest.
+    pub fn origin(&self) -> Option<&Origin> {
+        self.rare.as_ref()?.origin.as_deref()
+    }
+}
