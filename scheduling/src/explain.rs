@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use statemachine::record::{Job, Phase};
+use statemachine::record::{Job, Loan, Phase, Wish};
 use statemachine::spec::{AfterKind, Shape};
 use statemachine::state::Index;
 use statemachine::{NodeId, State, TaskKey, TenantId};
@@ -115,6 +115,12 @@ impl<'a> Explainer<'a> {
             let in_ms = not_before_ms.saturating_sub(state.meta.clock_ms);
             return Some(Arc::new(Reason::Backoff { attempt, in_ms }));
         }
+        if let Some(loan) = job.loan() {
+            return loan.live.is_none().then(|| Arc::new(lent(state, job, loan)));
+        }
+        if job.holds.elsewhere && !job.holds.anywhere() && job.ended.is_none() {
+            return Some(Arc::new(of_array(state, job).unwrap_or_else(|| elsewhere(job))));
+        }
         if task.is_none_or(|task| task.phase == Phase::Pending) && job.holds.any() {
             return Some(Arc::new(held(state, job)));
         }
@@ -191,11 +197,31 @@ fn of_array(state: &State, job: &Job) -> Option<Reason> {
     full.then_some(Reason::ArrayLimit { open: progress.open, limit })
 }
 
+fn lent(state: &State, job: &Job, loan: &Loan) -> Reason {
+    let Loan { cluster, guest, .. } = loan;
+    let text = match (state.wish(job, loan), loan.seen) {
+        (Wish::Cancel, _) => format!("cancelled; it ends once {cluster} has said that no process of it is left"),
+        (Wish::Return | Wish::Requeue, _) => format!("called back from {cluster}, which has not let it go yet"),
+        (Wish::Keep, None) => format!("offered to {cluster}, which has not answered yet"),
+        (Wish::Keep, Some(_)) => format!("lent to {cluster}, where it waits as job {guest}"),
+    };
+    Reason::Lent { text }
+}
+
+fn elsewhere(job: &Job) -> Reason {
+    let abroad = job.spec.abroad().cloned().unwrap_or_default();
+    let names = abroad.clusters.into_iter().collect::<Vec<_>>().join(" or ");
+    let which = if names.is_empty() { format!("a cluster in region {}", abroad.region) } else { names };
+    let remark = job.lending().map(|lending| lending.remark.as_str()).filter(|remark| !remark.is_empty());
+    let remark = remark.map(|remark| format!("; {remark}")).unwrap_or_default();
+    Reason::Elsewhere { text: format!("waits for {which} to take it{remark}") }
+}
+
 /// The hold that applies first: a person's or a fault's, then other jobs, then the begin time.
 pub fn held(state: &State, job: &Job) -> Reason {
     let holds = job.holds;
-    if holds.user || holds.launch || holds.orphan || holds.restore {
-        let is_timed = !(holds.user || holds.launch || holds.orphan);
+    if holds.user || holds.launch || holds.orphan || holds.restore || holds.partners {
+        let is_timed = !(holds.user || holds.launch || holds.orphan || holds.partners);
         return Reason::Held { holds, ends_in_ms: state.restore_hold_ms(job).filter(|_| is_timed) };
     }
     let mut parents = job.waits_for();

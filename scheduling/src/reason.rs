@@ -188,6 +188,15 @@ pub enum Reason {
         open: u32,
         limit: u32,
     },
+    /// The job may run in other clusters alone, and none has it.
+    Elsewhere {
+        /// Which ones, and how its last loan ended.
+        text: String,
+    },
+    /// A partner cluster has the job, or is offered it.
+    Lent {
+        text: String,
+    },
     Soon,
 }
 
@@ -276,6 +285,16 @@ pub const CODES: &[(&str, &str, &str)] = &[
         "ARRAY_LIMIT",
         "as many tasks of the array have started and not ended as its %LIMIT allows",
         "wait, or submit it with a higher limit",
+    ),
+    (
+        "ELSEWHERE",
+        "its --cluster or --region leaves this cluster out, and no partner has taken it",
+        "wait; ares why tells what each partner says, ares clusters which ones are heard",
+    ),
+    (
+        "LENT",
+        "it is lent to a partner cluster, and has no attempt there now",
+        "wait, or call it back: ares requeue. If that cluster is gone for ever: ares clusters write-off",
     ),
     ("SOON", "it fits; the planner starts it, or one before it in the order, next", "nothing"),
     (PULLING, "it has its machines, and they pull its image; the time limit does not count yet", "wait"),
@@ -385,6 +404,8 @@ impl Reason {
             Reason::BeginTime { .. } => "BEGIN_TIME",
             Reason::Backoff { .. } => "BACKOFF",
             Reason::ArrayLimit { .. } => "ARRAY_LIMIT",
+            Reason::Elsewhere { .. } => "ELSEWHERE",
+            Reason::Lent { .. } => "LENT",
             Reason::Soon => "SOON",
         }
     }
@@ -398,6 +419,9 @@ impl Reason {
     pub fn advice(&self) -> &'static str {
         match self {
             Reason::Held { holds, .. } if holds.user || holds.launch => return "ares release lets it start",
+            Reason::Held { holds, .. } if holds.partners => {
+                return "wait for the partners that ares clusters names; for one that is gone: ares clusters write-off";
+            }
             Reason::Held { .. } => return "wait: it starts by itself once no machine can still run it",
             Reason::Quota { hit, .. } if is_never(hit) => return "ask for no more than that, or have the limit raised",
             Reason::LicensesBusy { needs, all, .. } if needs > all => return "ask for no more than that",

@@ -117,7 +117,7 @@ impl fmt::Display for Reason {
                 f.write_str(held(*holds))?;
                 ends_in_ms.map_or(Ok(()), |ms| write!(f, "; the hold ends in {} at the latest", coming(ms)))
             }
-            Reason::Quota { text, .. } => f.write_str(text),
+            Reason::Quota { text, .. } | Reason::Elsewhere { text } | Reason::Lent { text } => f.write_str(text),
             Reason::LicensesBusy { name, needs, all, .. } if needs > all => {
                 write!(f, "needs {needs} of license {name}; the cluster has {all}")
             }
@@ -180,6 +180,8 @@ fn held(holds: Holds) -> &'static str {
         "on hold until it is released"
     } else if holds.launch {
         "on hold: 20 attempts in a row failed by no fault of the job; see its attempts, then release it"
+    } else if holds.partners {
+        "on hold: the cluster was restored from a backup, and a partner has not yet said whether it has the job"
     } else if holds.restore {
         "on hold: the cluster was restored from a backup, and a machine may still run an attempt that it does not know"
     } else {

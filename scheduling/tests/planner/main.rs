@@ -1,5 +1,6 @@
 //! The planner on small sites, topic by topic. One program for all of them, since building one for each takes minutes.
 
+mod abroad;
 mod arrays;
 mod cache;
 mod cuts;

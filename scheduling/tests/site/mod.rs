@@ -478,7 +478,7 @@ fn asked_inside(name: &str, shape: Shape, limit_ms: u64) -> SubmitJob {
     asked
 }
 
-fn asked(tenant: &str, shape: Shape, priority: i32, gpu_types: &[&str], limit_ms: u64) -> SubmitJob {
+pub fn asked(tenant: &str, shape: Shape, priority: i32, gpu_types: &[&str], limit_ms: u64) -> SubmitJob {
     let spec = JobSpec {
         name: "job".into(),
         priority,
