@@ -24,6 +24,7 @@ const FILES: &[&str] = &[
     "invitations",
     "people",
     "clusters",
+    "loans",
 ];
 /// The part of etcd's protocol that replicas speak, with the names and numbers that its clients use.
 const ETCD: [&str; 2] = ["etcd/kv.proto", "etcd/rpc.proto"];

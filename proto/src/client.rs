@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use prost::bytes::Bytes;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
@@ -90,6 +90,8 @@ struct Known {
     silent: BTreeMap<String, Instant>,
     /// Where the next read begins, so that reads spread over the replicas.
     next_read: usize,
+    /// The same for the output of jobs in a partner cluster.
+    next_abroad: usize,
 }
 
 impl Client {
@@ -237,16 +239,36 @@ impl Client {
 
     /// A transport to one replica, connected when it is first used.
     pub fn transport(&self, addr: &str) -> Result<Transport, Error> {
-        self.transport_to(addr, Role::Replica, false, !self.shared.servers.iter().any(|given| given == addr))
+        self.transport_to(addr, Role::Replica, (false, None), !self.shared.servers.iter().any(|given| given == addr))
     }
 
     /// The same for an agent's own port.
     pub fn transport_to_agent(&self, addr: &str) -> Result<Transport, Error> {
-        self.transport_to(addr, Role::Agent, false, true)
+        let Some(machine) = crate::abroad::header(addr) else {
+            return self.transport_to(addr, Role::Agent, (false, None), true);
+        };
+        // A partner's machine, through one replica after the other.
+        let (silent, mut servers) = (self.silent(), self.servers());
+        if servers.iter().any(|server| !silent.contains(server)) {
+            servers.retain(|server| !silent.contains(server));
+        }
+        let turn = {
+            let mut known = self.known();
+            known.next_abroad = known.next_abroad.wrapping_add(1);
+            known.next_abroad - 1
+        };
+        let server = servers.iter().cycle().nth(turn % servers.len().max(1)).map_or("", String::as_str);
+        self.transport_to(server, Role::Replica, (false, ascii("machine", machine)?), true)
     }
 
     /// `known_only`: name the known cluster, so that another cluster that took over the address refuses the call.
-    fn transport_to(&self, addr: &str, role: Role, passed_on: bool, known_only: bool) -> Result<Transport, Error> {
+    fn transport_to(
+        &self,
+        addr: &str,
+        role: Role,
+        (passed_on, abroad): (bool, Option<AsciiMetadataValue>),
+        known_only: bool,
+    ) -> Result<Transport, Error> {
         let mut known = self.known();
         let to = (addr.to_owned(), role);
         let channel = match known.channels.get(&to) {
@@ -257,7 +279,7 @@ impl Client {
                 channel
             }
         };
-        let mut identity = Identity { passed_on, ..known.identity.clone() };
+        let mut identity = Identity { passed_on, abroad, ..known.identity.clone() };
         if role == Role::Agent {
             // A machine that runs jobs could call with them in the person's name.
             (identity.token, identity.join_token) = (None, None);
@@ -277,7 +299,7 @@ impl Client {
     async fn lives_beside(&self, stranger: &str) -> bool {
         const PATIENCE: Duration = Duration::from_secs(1);
         for server in self.shared.servers.iter().filter(|server| *server != stranger) {
-            let Ok(transport) = self.transport_to(server, Role::Replica, false, true) else { continue };
+            let Ok(transport) = self.transport_to(server, Role::Replica, (false, None), true) else { continue };
             let mut replica = v1::cluster_client::ClusterClient::new(transport);
             if matches!(tokio::time::timeout(PATIENCE, replica.status(v1::StatusRequest {})).await, Ok(Ok(_))) {
                 return true;
@@ -445,11 +467,17 @@ calls! {
     leader_call invite_cluster(v1::clusters_client::ClustersClient<Transport>, v1::InviteClusterRequest) -> v1::InviteClusterReply;
     leader_call join_cluster(v1::clusters_client::ClustersClient<Transport>, v1::JoinClusterRequest) -> v1::ClusterReply;
     leader_call leave_cluster(v1::clusters_client::ClustersClient<Transport>, v1::LeaveClusterRequest) -> v1::LeaveClusterReply;
+    leader_call host_cluster(v1::clusters_client::ClustersClient<Transport>, v1::HostClusterRequest) -> v1::ClusterReply;
+    leader_call write_off_cluster(v1::clusters_client::ClustersClient<Transport>, v1::WriteOffClusterRequest) -> v1::WriteOffClusterReply;
+    read_call find_guest(v1::clusters_client::ClustersClient<Transport>, v1::FindGuestRequest) -> v1::FindGuestReply;
     leader_call ask_elsewhere(v1::clusters_client::ClustersClient<Transport>, v1::AskElsewhereRequest) -> v1::AskElsewhereReply;
     leader_call list_jobs_elsewhere(v1::clusters_client::ClustersClient<Transport>, v1::ListJobsElsewhereRequest) -> v1::ListJobsReply;
     leader_call meet(v1::partners_client::PartnersClient<Transport>, v1::MeetRequest) -> v1::ClusterSummary;
     leader_call tell(v1::partners_client::PartnersClient<Transport>, v1::TellRequest) -> v1::ClusterSummary;
     leader_call depart(v1::partners_client::PartnersClient<Transport>, v1::DepartRequest) -> v1::DepartReply;
+    leader_call settle(v1::partners_client::PartnersClient<Transport>, v1::SettleRequest) -> v1::Statement;
+    read_call read_guest_log(v1::partners_client::PartnersClient<Transport>, v1::ReadGuestLogRequest) -> tonic::Streaming<v1::LogChunk>;
+    read_call fetch_guest_files(v1::partners_client::PartnersClient<Transport>, v1::FetchGuestFilesRequest) -> tonic::Streaming<v1::FilePiece>;
     read_call estimate(v1::partners_client::PartnersClient<Transport>, v1::EstimateRequest) -> v1::StartElsewhere;
     read_call glance(v1::partners_client::PartnersClient<Transport>, v1::GlanceRequest) -> v1::ListJobsReply;
 }

@@ -67,6 +67,7 @@ impl Rpc {
             | Rpc::ClusterListUnheard
             | Rpc::ClustersListClusters
             | Rpc::ClustersAskElsewhere
+            | Rpc::ClustersFindGuest
             | Rpc::ClustersListJobsElsewhere
             | Rpc::TenantsListTenants
             | Rpc::TenantsListPriorities
@@ -87,7 +88,7 @@ impl Rpc {
             // Machines ask for the cluster's id before they have a certificate.
             Rpc::ClusterStatus | Rpc::InvitationsAccept | Rpc::InvitationsAcceptLogin => (Anyone, Nothing),
             // These show an invitation, or the key of two partners.
-            Rpc::PartnersMeet | Rpc::PartnersTell | Rpc::PartnersDepart | Rpc::PartnersEstimate | Rpc::PartnersGlance => {
+            Rpc::PartnersMeet | Rpc::PartnersTell | Rpc::PartnersDepart | Rpc::PartnersEstimate | Rpc::PartnersGlance | Rpc::PartnersSettle | Rpc::PartnersReadGuestLog | Rpc::PartnersFetchGuestFiles => {
                 (Anyone, Nothing)
             }
             // The same for etcd's clients, which look for the members without a token.
@@ -155,8 +156,8 @@ impl Rpc {
             | Rpc::ReservationsDeleteReservation => (Operator, Nothing),
 
             Rpc::ClusterRemoveReplica | Rpc::PeopleSetPerson => (Admin, Nothing),
-            Rpc::ClustersSetCluster | Rpc::ClustersLeaveCluster => (Admin, Nothing),
-            Rpc::ClustersInviteCluster | Rpc::ClustersJoinCluster => (Admin, Token),
+            Rpc::ClustersSetCluster | Rpc::ClustersLeaveCluster | Rpc::ClustersWriteOffCluster => (Admin, Nothing),
+            Rpc::ClustersInviteCluster | Rpc::ClustersJoinCluster | Rpc::ClustersHostCluster => (Admin, Token),
             // A snapshot holds the environments of all jobs.
             Rpc::AuditSaveSnapshot => (Admin, Token),
             Rpc::ClusterAddReplica => (Invited, Token),
@@ -197,7 +198,9 @@ impl Rpc {
             Rpc::EtcdLeaseLeaseTimeToLive => false,
             // And the partners.
             Rpc::ClustersListClusters | Rpc::ClustersAskElsewhere | Rpc::ClustersListJobsElsewhere => false,
-            Rpc::PartnersEstimate | Rpc::PartnersGlance => true,
+            Rpc::PartnersEstimate | Rpc::PartnersGlance | Rpc::PartnersReadGuestLog | Rpc::PartnersFetchGuestFiles => true,
+            // A replica has these for jobs that run in a partner.
+            Rpc::AgentLogsReadLog | Rpc::AgentFilesFetchFiles => true,
             Rpc::ClusterStatus
             | Rpc::JobsPreviewJob
             | Rpc::JobsPermitSteps

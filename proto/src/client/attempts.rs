@@ -98,7 +98,7 @@ impl<'a> Attempts<'a> {
         let has_answered = self.client.known().answered.is_some();
         let known_only = has_answered || self.client.shared.servers.len() > 1 || !self.is_given(addr);
         let passed_on = self.to_leader && self.client.needs_relay();
-        self.client.transport_to(addr, Role::Replica, passed_on, known_only)
+        self.client.transport_to(addr, Role::Replica, (passed_on, None), known_only)
     }
 
     /// Whether the client was given this address, and did not learn it.

@@ -38,6 +38,8 @@ pub struct Identity {
     /// `Bearer`, and the person's access token.
     pub(super) token: Option<AsciiMetadataValue>,
     pub(super) passed_on: bool,
+    /// The machine in a partner cluster that the call is for.
+    pub(super) abroad: Option<AsciiMetadataValue>,
     /// In a secure cluster: how connections are encrypted, with the machine's certificate if it has one.
     pub(super) tls: Option<Tls>,
 }
@@ -97,6 +99,9 @@ impl Interceptor for Identity {
         }
         if let Some(token) = &self.token {
             request.metadata_mut().insert("authorization", token.clone());
+        }
+        if let Some(machine) = &self.abroad {
+            request.metadata_mut().insert(crate::abroad::HEADER, machine.clone());
         }
         if self.passed_on {
             request.metadata_mut().insert(PASS_ON, AsciiMetadataValue::from_static("1"));

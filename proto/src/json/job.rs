@@ -92,6 +92,7 @@ pub fn job_that_ran(job: &v1::Job, ran: Option<Ran>) -> Value {
         array: _,
         nice,
         devices,
+        abroad,
     } = job.spec.clone().unwrap_or_default();
     let mut object = json!({
         "id": job.id,
@@ -137,7 +138,8 @@ pub fn job_that_ran(job: &v1::Job, ran: Option<Ran>) -> Value {
         "mod_revision": job.mod_revision,
     });
     let begins = beginning(&body.unwrap_or_default(), &image, &job.details_for);
-    for part in [resources(&shape.unwrap_or_default()), begins, times(job, ran)] {
+    for part in [resources(&shape.unwrap_or_default()), begins, times(job, ran), super::federation::of_job(job, abroad)]
+    {
         if let (Some(object), Value::Object(mut part)) = (object.as_object_mut(), part) {
             object.append(&mut part);
         }

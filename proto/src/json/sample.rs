@@ -69,5 +69,12 @@ pub fn spec() -> v1::JobSpec {
         array: Some(v1::Array { ranges: vec![v1::IndexRange { first: 2, last: 11 }], throttle: 3 }),
         nice: -300,
         devices: HashMap::from([("fpga".into(), 2)]),
+        abroad: Some(v1::Abroad {
+            clusters: vec!["berlin".into()],
+            region: "eu".into(),
+            max_price: Some(210),
+            data: HashMap::from([("imagenet".into(), 150_000)]),
+            return_after_ms: 7_200_000,
+        }),
     }
 }
