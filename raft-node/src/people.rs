@@ -262,6 +262,8 @@ fn read(said: &HeaderValue) -> (Option<trust::Role>, Option<[u8; 32]>, Option<Ac
 pub(crate) fn judge(rpc: Rpc, shown: &Shown, state: &State, now_ms: u64) -> Result<Option<Person>, Status> {
     let needed = match rpc.rule().caller {
         Caller::Anyone | Caller::Attempt => return Ok(None),
+        // The output of a job in a partner cluster takes a permit, as at an agent.
+        _ if matches!(rpc, Rpc::AgentLogsReadLog | Rpc::AgentFilesFetchFiles) => return Ok(None),
         Caller::Machine | Caller::Invited | Caller::Replica => {
             let is_agent = shown.machine == Some(trust::Role::Agent) && rpc.rule().caller == Caller::Machine;
             let is_admitted = is_agent || shown.machine == Some(trust::Role::Replica);

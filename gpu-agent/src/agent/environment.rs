@@ -26,12 +26,13 @@ const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
 
 /// Variables that each rank gets, whatever the job sets. A task of an array also has ARES_ARRAY_JOB_ID, and on a machine
 /// with AMD's GPUs there are ROCR_VISIBLE_DEVICES and HIP_VISIBLE_DEVICES.
-pub const OURS: [&str; 18] = [
+pub const OURS: [&str; 19] = [
     "ARES_JOB_ID",
     "ARES_JOB_NAME",
     "ARES_TASK_INDEX",
     "ARES_ATTEMPT",
     "ARES_FENCING_TOKEN",
+    "ARES_LEASE",
     "ARES_NODE",
     ATTEMPT_DIR,
     "ARES_LEASE_TTL_MS",
@@ -124,7 +125,8 @@ pub fn of_rank(
         ("ARES_JOB_NAME", lease.job_name.clone()),
         ("ARES_TASK_INDEX", lease.task_index.to_string()),
         ("ARES_ATTEMPT", lease.attempt.to_string()),
-        ("ARES_FENCING_TOKEN", lease.token.to_string()),
+        ("ARES_FENCING_TOKEN", if lease.fencing_token == 0 { lease.token } else { lease.fencing_token }.to_string()),
+        ("ARES_LEASE", lease.token.to_string()),
         ("ARES_NODE", machine.name.to_owned()),
         (ATTEMPT_DIR, machine.attempt_dir.to_owned()),
         ("ARES_LEASE_TTL_MS", lease.ttl_ms.to_string()),

@@ -44,7 +44,9 @@ pub(super) fn shown(attached: &Attached) -> v1::Attached {
 /// What the machines of a job need of it: of an array's items the job's own.
 pub(super) fn of_job(job: &Job, body: &Body) -> Option<v1::Attached> {
     let attached = body.attached.as_ref()?;
-    let item = job.element().and_then(|element| attached.item(element.index)).unwrap_or_default().to_owned();
+    let from_home = job.origin().and_then(|origin| origin.task.as_ref()).map(|(_, _, item)| item.as_str());
+    let item =
+        job.element().and_then(|element| attached.item(element.index)).or(from_home).unwrap_or_default().to_owned();
     // The other items are not copied: they may be many.
     let Attached { script, items: _, json_items, stdout, stderr, appends, known_as, once, slurm, mail: _ } =
         &**attached;

@@ -39,7 +39,11 @@ impl Hopeless {
     /// Empty if the job can run, is over, or nothing is known.
     pub fn why(&self, replica: &Replica, job: JobId) -> String {
         // Apply waits for each look, so answers are searched outside.
-        let asked = replica.look(|state| Some((asked(&state.jobs.get(&job)?.value), facts(state))));
+        let asked = replica.look(|state| {
+            // A partner may have the machines.
+            let job = &state.jobs.get(&job).filter(|job| job.value.spec.abroad().is_none())?.value;
+            Some((asked(job), facts(state)))
+        });
         let Some((asked, now)) = asked else { return String::new() };
         if let Some(told) = self.known(&asked, &now) {
             return told;

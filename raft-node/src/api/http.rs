@@ -22,6 +22,10 @@ impl web::Host for Api {
     }
 
     fn agent(&self, node: &str) -> Option<Transport> {
+        if proto::abroad::header(node).is_some() {
+            let identity = Identity::new(&self.cluster, "").ok()?.trusting(self.replica.tls());
+            return Client::new(vec![self.address()], identity).transport_to_agent(node).ok();
+        }
         let state = self.replica.state();
         let id = state.index.node_by_name.get(node)?;
         let renamed = super::cluster::renamed(&state, &super::cluster::hidden(&state, &self.unheard(&state)));

@@ -54,7 +54,8 @@ fn gpus(needs: &v1::NewNeeds, fields: &mut Fields) -> Option<NewGpus> {
 
 /// The variables of a job. `sbatch` wrote what the job asks for into some of them; after an update they tell the present.
 pub(super) fn variables(state: &State, job: &Job, body: &Body) -> HashMap<String, String> {
-    let mut env = body.env.clone().into_iter().collect();
+    let mut env: HashMap<String, String> = body.env.clone().into_iter().collect();
+    env.extend(job.origin().map(|origin| ("ARES_HOME_JOB".to_owned(), super::view::home(origin))));
     let is_changed = job.changed().is_some() || state.array_of(job).is_some_and(|array| array.changed().is_some());
     if is_changed && body.attached.as_ref().is_some_and(|attached| attached.slurm) {
         let types: Vec<&str> = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id)).collect();

@@ -98,9 +98,23 @@ impl Api {
 
     /// `None` in an open cluster.
     fn permit(&self, job: &v1::Job, steps: bool) -> Result<Option<v1::Permit>, Status> {
-        let Some(own) = self.replica.certificate() else { return Ok(None) };
         let tokens = job.attempts.iter().map(|attempt| attempt.token).chain([job.token]).filter(|token| *token != 0);
-        let terms = v1::PermitTerms { tokens: tokens.collect(), given_unix_ms: self.told_ms(), steps };
+        self.permit_of(tokens.collect(), steps)
+    }
+
+    /// Refuses what an agent would refuse, for the output of an attempt in a partner cluster.
+    pub(super) fn check_permit(&self, permit: Option<&v1::Permit>, token: u64) -> Result<(), Status> {
+        if !self.replica.is_secure() {
+            return Ok(());
+        }
+        let authority = self.authority()?;
+        let left = permit.ok_or("the call has no permit").and_then(|it| it.left(token, self.told_ms(), authority.ca()));
+        left.map(drop).map_err(Status::permission_denied)
+    }
+
+    pub(super) fn permit_of(&self, tokens: Vec<u64>, steps: bool) -> Result<Option<v1::Permit>, Status> {
+        let Some(own) = self.replica.certificate() else { return Ok(None) };
+        let terms = v1::PermitTerms { tokens, given_unix_ms: self.told_ms(), steps };
         v1::Permit::sign(&terms, own).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 

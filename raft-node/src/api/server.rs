@@ -11,6 +11,8 @@ use proto::etcdserverpb::kv_server::KvServer;
 use proto::etcdserverpb::lease_server::LeaseServer;
 use proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use proto::etcdserverpb::watch_server::WatchServer;
+use proto::v1::agent_files_server::AgentFilesServer;
+use proto::v1::agent_logs_server::AgentLogsServer;
 use proto::v1::agents_server::AgentsServer;
 use proto::v1::audit_server::AuditServer;
 use proto::v1::cluster_server::ClusterServer;
@@ -71,6 +73,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
     let (stop, stopped) = oneshot::channel::<()>();
     let incoming = callers::incoming(listener, callers::Port::Api, api.replica.tls()).map_ok(Accepted::new);
     let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().tell_partners());
+    let loans = api.clone().deal_with_partners();
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
     let auth = if api.replica.is_secure() { auth.proving(api.replica.clone()) } else { auth };
     let relayed = Arc::new(api.clone());
@@ -100,6 +103,8 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .add_service(PeopleServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(ClustersServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(PartnersServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(AgentLogsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .add_service(AgentFilesServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KvServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(WatchServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(LeaseServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
@@ -112,6 +117,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
             _ = stopped => {}
             () = trend => {}
             () = partners => {}
+            () = loans => {}
         }
     }));
     Ok(Served { addr, stop: Some(stop), task })

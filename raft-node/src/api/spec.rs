@@ -6,7 +6,7 @@ use proto::{reason, v1};
 use statemachine::apply::{GANG_NODES, GPU_TYPES, MAX_SIGNAL, RANKS_PER_NODE, RETRIES};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::domain::Topology;
-use statemachine::record::{Array, Counts, Job};
+use statemachine::record::{Abroad, Array, Counts, Job};
 use statemachine::selector::Selector;
 use statemachine::settings::FORMER_LEASE_MS;
 use statemachine::spec::{After, AfterKind, Body, Container, JobSpec, Mount, NICE_MOST, Retry, Shape, Terms, Warning};
@@ -56,6 +56,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         licenses: Counts::new(),
         // Of jobs that are submitted by their old ones.
         again_of: JobId(0),
+        abroad: job.abroad.map(read_abroad),
     };
     let name = if job.name.is_empty() { default_name(&body.argv) } else { job.name };
     let spec = JobSpec {
@@ -100,6 +101,12 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         hold: job.hold,
         priority_class: job.priority_class,
     })
+}
+
+fn read_abroad(abroad: v1::Abroad) -> Box<Abroad> {
+    let v1::Abroad { clusters, region, max_price, data, return_after_ms } = abroad;
+    let (clusters, data) = (clusters.into_iter().collect(), data.into_iter().collect());
+    Box::new(Abroad { clusters, region, max_price, data, return_after_ms })
 }
 
 /// The time from SIGTERM to SIGKILL, which must be a small part of the lease.
@@ -297,7 +304,26 @@ fn non_empty(text: String, default: &str) -> String {
 
 /// The job's fields on the wire.
 pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpec {
-    let spec = &job.spec;
+    let gpu_types = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect();
+    v1::JobSpec {
+        tenant: state.tenants.get(&job.tenant).map(|tenant| tenant.name.clone()).unwrap_or_default(),
+        queue: state.queues.get(&job.queue).map(|queue| queue.name.clone()).unwrap_or_default(),
+        hold: job.holds.user,
+        ..fields(&job.spec, gpu_types, body)
+    }
+}
+
+/// A job for a partner cluster: with the values of its variables.
+pub(super) fn whole(submit: SubmitJob) -> v1::JobSpec {
+    let mut job = fields(&submit.spec, submit.gpu_types, Some(&submit.body));
+    let body = job.body.get_or_insert_default();
+    body.env = submit.body.env.into_iter().collect();
+    body.container_env = submit.body.container.env.into_iter().collect();
+    job
+}
+
+/// Those that need no state.
+fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::JobSpec {
     let shape = &spec.shape;
     v1::JobSpec {
         name: spec.name.to_string(),
@@ -306,7 +332,7 @@ pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpe
             nodes: u32::from(shape.nodes),
             ranks_per_node: u32::from(shape.ranks_per_node),
             gpus_per_rank: u32::from(shape.gpus_per_rank),
-            gpu_types: shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect(),
+            gpu_types,
             cores_per_rank: u32::from(shape.cores_per_rank),
             mem_mib_per_rank: shape.mem_mib_per_rank,
             min_bandwidth_mbps: shape.min_bandwidth_mbps,
@@ -328,8 +354,12 @@ pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpe
             on_exit: spec.retry.on_exit.iter().map(|code| u32::from(*code)).collect(),
         }),
         labels: spec.labels.clone().into_iter().collect(),
-        tenant: state.tenants.get(&job.tenant).map(|tenant| tenant.name.clone()).unwrap_or_default(),
-        queue: state.queues.get(&job.queue).map(|queue| queue.name.clone()).unwrap_or_default(),
+        tenant: String::new(),
+        queue: String::new(),
+        abroad: spec.abroad().cloned().map(|Abroad { clusters, region, max_price, data, return_after_ms }| {
+            let (clusters, data) = (clusters.into_iter().collect(), data.into_iter().collect());
+            v1::Abroad { clusters, region, max_price, data, return_after_ms }
+        }),
         body: body.map(|body| v1::Body {
             argv: body.argv.clone(),
             // Names only, since values may be secrets: agents fetch them by a call of their own.
@@ -346,7 +376,7 @@ pub(super) fn shown(state: &State, job: &Job, body: Option<&Body>) -> v1::JobSpe
             warning: warning(body),
             attached: body.attached.as_deref().map(attached::shown),
         }),
-        hold: job.holds.user,
+        hold: false,
         priority_class: spec.terms.as_ref().map(|terms| terms.class.clone()).unwrap_or_default(),
         begin_unix_ms: spec.begin_wall_ms(),
         deadline_unix_ms: spec.deadline_wall_ms(),

@@ -10,7 +10,7 @@ use scheduling::reason::{PULLING, Reason};
 use scheduling::tables::Tables;
 use statemachine::people::few;
 use statemachine::record::*;
-use statemachine::view::ShownState;
+use statemachine::view::{ShownState, machine_abroad};
 use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 
 use super::why::start_unix_ms;
@@ -68,8 +68,32 @@ pub fn live_with(
         if let Some(told) = pulling(state, lease, shown.spec.as_ref().map_or("", |spec| &spec.image)) {
             (shown.reason, shown.reason_code) = (told, PULLING.to_owned());
         }
+    } else if let Some((loan, live)) = job.value.loan().and_then(|loan| Some((loan, loan.live.as_ref()?))) {
+        shown.token = loan.token(live.attempt).0;
+        shown.started_clock_ms = live.started_ms.unwrap_or_default();
+        shown.parts = parts_abroad((id, &job.value), &loan.cluster, live);
     }
     Some(shown)
+}
+
+fn parts_abroad((id, job): (JobId, &Job), cluster: &str, live: &Tried) -> Vec<v1::PlacedPart> {
+    let ranks = u32::from(job.spec.shape.ranks_per_node);
+    let state = if live.started_ms.is_some() { PartState::Started } else { PartState::Held };
+    let part = |(nth, (name, slots)): (usize, &(String, Vec<u8>))| v1::PlacedPart {
+        node: machine_abroad(cluster, name),
+        address: proto::abroad::address(id.0, nth),
+        gpu_slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
+        first_rank: nth as u32 * ranks,
+        ranks,
+        state: words::part_state(state).to_owned(),
+        ..Default::default()
+    };
+    live.machines.iter().enumerate().map(part).collect()
+}
+
+/// A guest's name at its home, such as `munich/4711`.
+pub fn home(origin: &Origin) -> String {
+    format!("{}/{}", origin.cluster, origin.job)
 }
 
 /// "pulling debian:12 on n1", while machines fetch the image of the attempt's job. `image`: empty if the reader may not know it.
@@ -193,6 +217,13 @@ fn shown(
         made_room: task.map(|task| u32::from(task.displaced) + u32::from(task.had.given)).unwrap_or_default(),
         request_id: record.request.map(|id| id.to_string()).unwrap_or_default(),
         again_of: record.spec.again_of().0,
+        lent: record.loan().map(|loan| v1::Lent {
+            cluster: loan.cluster.clone(),
+            job_id: loan.guest.0,
+            since_unix_ms: loan.lent_wall_ms,
+        }),
+        loan_remark: record.lending().map(|lending| lending.remark.clone()).unwrap_or_default(),
+        home: record.origin().map(home).unwrap_or_default(),
         array_job_id: record.element().map_or(0, |element| element.array.0),
         array_index: record.element().map_or(0, |element| element.index),
         array: record.array().map(|(array, progress)| array_progress(array, progress)),
@@ -259,7 +290,7 @@ fn attempt(state: &State, row: &AttemptRow) -> v1::Attempt {
         verdict: row.verdict.name().to_owned(),
         exit: row.exit.map(exit),
         has_exit: row.exit.is_some(),
-        nodes: row.nodes.iter().map(|node| state.node_name(*node).to_owned()).collect(),
+        nodes: state.machines_of(row),
         granted_clock_ms: row.granted_ms,
         started_clock_ms: row.started_ms.unwrap_or_default(),
         ended_clock_ms: row.ended_ms,
@@ -275,7 +306,7 @@ fn attempt(state: &State, row: &AttemptRow) -> v1::Attempt {
     }
 }
 
-fn exit(exit: Exit) -> v1::Exit {
+pub fn exit(exit: Exit) -> v1::Exit {
     v1::Exit { code: exit.code, signal: u32::from(exit.signal) }
 }
 

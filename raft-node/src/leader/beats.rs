@@ -73,7 +73,11 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
 fn answer(context: &LeaderContext, beats: &[Beat]) {
     // On an acknowledgement an agent starts the parts in its newest desired set, so parts whose end was proposed must
     // leave the set first.
-    let ending = context.keeper().ending_nodes();
+    // The same holds for guests whose right to live has ended.
+    let ending = {
+        let mut keeper = context.keeper();
+        &keeper.rights.review(&context.replica.state(), context.now_ms()) | &keeper.ending_nodes()
+    };
     if !ending.is_empty() {
         context.offer(&ending);
     }

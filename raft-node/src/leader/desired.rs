@@ -48,12 +48,17 @@ pub(super) fn desired_lease(
     let job = &state.jobs.get(&lease.task.job)?.value;
     let spec = &job.spec;
     let (master_addr, master_port) = master(state, lease, node);
+    // A guest finds its index and the number of its attempt as they are at its home.
+    let origin = job.origin();
+    let at_home = origin.and_then(|origin| origin.task.as_ref()).map(|(array, index, _)| (*array, *index));
+    let (array, task_index) = job.element().map(|it| (it.array, it.index)).or(at_home).unwrap_or_default();
     Some(v1::DesiredLease {
         token: token.0,
         job_id: lease.task.job.0,
-        task_index: job.element().map_or(0, |element| element.index),
-        array_job_id: job.element().map_or(0, |element| element.array.0),
-        attempt: lease.attempt,
+        task_index,
+        array_job_id: array.0,
+        attempt: lease.attempt.saturating_add(origin.map_or(0, |origin| origin.attempts_before)),
+        fencing_token: origin.map_or(0, |_| state.fencing_token(token, lease).0),
         first_rank: part.first_rank,
         ranks: u32::from(part.ranks),
         world_size: lease.parts.iter().map(|part| u32::from(part.ranks)).sum(),

@@ -18,6 +18,8 @@ use statemachine::command::DueCause;
 use statemachine::record::{LeasePhase, PartState, VerdictKind};
 use statemachine::{Command, NodeId, SessionId, State, Token};
 
+use super::loans::Rights;
+
 /// Bound on the difference of clock rates, in percent of the TTL.
 pub const DRIFT_PERCENT: u64 = 1;
 /// Time from SIGKILL until no process of a rank is left, on a machine that can't be asked; in ms.
@@ -57,6 +59,8 @@ pub struct Keeper {
     ending_sessions: BTreeMap<SessionId, u64>,
     /// Leases whose start or run time was found due, with the time of the last proposal.
     due: BTreeMap<Token, u64>,
+    /// Of the guests that may live only while their home is heard.
+    pub rights: Rights,
 }
 
 impl Keeper {
@@ -77,6 +81,7 @@ impl Keeper {
             unnamed: BTreeMap::new(),
             ending_sessions: BTreeMap::new(),
             due: BTreeMap::new(),
+            rights: Rights::default(),
         }
     }
 
@@ -132,6 +137,12 @@ impl Keeper {
         self.ending.contains_key(&(token, node)) && !planted(Bug::AckAfterEnd)
     }
 
+    /// The same, or it is of a guest without the right to start. With a verdict that one is in the set, to be released.
+    pub fn withholds(&self, state: &State, token: Token, node: NodeId) -> bool {
+        let undecided = state.leases.get(&token).map(|lease| &lease.value).filter(|lease| lease.verdict.is_none());
+        self.is_ending(token, node) || undecided.is_some_and(|lease| self.rights.bars(state, token, lease))
+    }
+
     pub fn has_ending(&self, node: NodeId) -> bool {
         self.ending.keys().any(|(_, ending)| *ending == node)
     }
@@ -150,7 +161,7 @@ impl Keeper {
         let live = lease.value.parts.iter().any(|part| {
             part.node == node && part.epoch == epoch && !matches!(part.state, PartState::Released | PartState::Stuck)
         });
-        live && !by_silence && (!ending || planted(Bug::AckAfterEnd))
+        live && !by_silence && !self.rights.bars(state, token, &lease.value) && (!ending || planted(Bug::AckAfterEnd))
     }
 
     /// Nodes that get no new work: silent ones, and those that this term has not heard itself. A node that holds a
@@ -194,6 +205,7 @@ impl Keeper {
         self.forget_applied(state);
         let mut commands = self.silences(state, now_ms);
         commands.extend(self.dead_sessions(state, now_ms));
+        commands.extend(self.rights.due(state, now_ms).map(Command::from));
         commands.extend(self.overdue(state, now_ms, cluster_now_ms));
         commands
     }

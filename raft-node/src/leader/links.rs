@@ -146,7 +146,9 @@ impl LeaderContext {
         let state = self.replica.state();
         for (node, affected) in affected {
             if let Some(link) = map.get(node) {
-                link.offer(|offered| offered.follow(&state, *node, affected, |token| keeper.is_ending(token, *node)));
+                link.offer(|offered| {
+                    offered.follow(&state, *node, affected, |token| keeper.withholds(&state, token, *node))
+                });
             }
         }
     }

@@ -10,6 +10,7 @@ mod elsewhere;
 pub mod keeper;
 mod links;
 pub mod loads;
+pub mod loans;
 pub mod mail;
 pub mod offered;
 mod pace;
@@ -47,6 +48,7 @@ use elsewhere::Nowhere;
 use keeper::Keeper;
 use links::Links;
 use loads::Loads;
+use loans::Lender;
 use remarks::Remarks;
 use rivals::Rivals;
 use times::Times;
@@ -67,6 +69,9 @@ pub struct LeaderContext {
     pub remarks: Remarks,
     pub loads: Loads,
     pub certificates: Certificates,
+    /// Locked while guests are planned and taken.
+    pub admitting: tokio::sync::Mutex<Cache>,
+    lender: Mutex<Lender>,
     nowhere: Nowhere,
     beats: beats::PendingHeartbeats,
     /// Notified when the planner may use a node again that was unheard.
@@ -90,6 +95,8 @@ impl LeaderContext {
             remarks: Remarks::default(),
             loads: Loads::default(),
             certificates: Certificates::default(),
+            admitting: Default::default(),
+            lender: Mutex::default(),
             nowhere: Nowhere::default(),
             beats: beats::PendingHeartbeats::default(),
             heard: Notify::new(),
@@ -108,6 +115,10 @@ impl LeaderContext {
 
     pub fn keeper(&self) -> MutexGuard<'_, Keeper> {
         self.keeper.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    }
+
+    pub fn lender(&self) -> MutexGuard<'_, Lender> {
+        self.lender.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
     /// What the planner's next cycle knows of the last one; `None` before the first one.

@@ -6,19 +6,26 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use proto::{Client, Identity, Patience, error, reason, v1};
+use scheduling::abroad::{Prospect, Stock};
+use statemachine::State;
 use statemachine::federation::Federate;
 use statemachine::record::Partner;
+use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
 use trust::{Ca, Tls};
 
-use super::{check_alike, command, summary};
+use super::{check_alike, summary};
 use crate::api::Api;
 
 const TOLD_EVERY: Duration = Duration::from_secs(5);
 const SILENT_AFTER: Duration = Duration::from_secs(15);
 /// Enough for a replica that does not answer and a handshake around the globe with the next.
 const PATIENCE: Patience = Patience { call: Duration::from_secs(4), attempt: Duration::from_secs(2) };
+/// For a call that a person waits for.
+pub(super) const BRIEF: Patience = Patience { call: Duration::from_secs(2), attempt: Duration::from_secs(2) };
+/// For the output of a job, which the partner gets from an agent. Clients wait for 10 s.
+const PATIENT: Patience = Patience { call: Duration::from_secs(8), attempt: Duration::from_secs(8) };
 
 /// By the partner's cluster id. Clones share them.
 #[derive(Clone, Default)]
@@ -32,6 +39,8 @@ pub(super) struct Link {
     pub proof: Option<v1::PartnerProof>,
     /// Held during an estimate: each takes the partner up to a core.
     pub asking: Arc<tokio::sync::Mutex<()>>,
+    /// Notified when jobs were lent to it.
+    pub has_offers: Arc<Notify>,
     news: Arc<Mutex<News>>,
 }
 
@@ -41,6 +50,8 @@ struct News {
     /// When the last call to it ended.
     called: Option<Instant>,
     trouble: String,
+    /// When it last answered a ledger, and how long that took; or why it did not.
+    settled: Option<Result<(Instant, Duration), String>>,
 }
 
 impl News {
@@ -74,12 +85,18 @@ impl Link {
         let told = partner.place.addresses.iter().filter(|address| !partner.given.contains(address));
         let addresses = partner.given.iter().chain(told).cloned().collect();
         let former = former.filter(|former| former.partner.key == partner.key);
+        // The record changes with each loan: connections stay.
+        let client = match former.filter(|former| former.partner.place == partner.place) {
+            Some(former) => former.client.clone(),
+            None => client(&partner.cluster, addresses, &partner.place.ca)?,
+        };
         Ok(Self {
             name: name.to_owned(),
             partner: partner.clone(),
-            client: client(&partner.cluster, addresses, &partner.place.ca)?,
+            client,
             proof: Some(v1::PartnerProof { cluster_id: own.to_owned(), key: trust::hex(&partner.key.0) }),
-            asking: Arc::default(),
+            asking: former.map(|former| former.asking.clone()).unwrap_or_default(),
+            has_offers: former.map(|former| former.has_offers.clone()).unwrap_or_default(),
             news: former.map(|former| former.news.clone()).unwrap_or_default(),
         })
     }
@@ -92,15 +109,57 @@ impl Link {
         self.news().is_silent(Instant::now())
     }
 
-    pub fn known(&self) -> v1::KnownCluster {
+    pub fn patient(&self) -> Client {
+        self.client.with_patience(PATIENT)
+    }
+
+    pub fn note_ledger(&self, trouble: Option<&String>, took: Duration) {
+        self.news().settled = Some(trouble.cloned().map_or(Ok((Instant::now(), took)), Err));
+    }
+
+    /// Whether jobs may be lent to it now. Its last statement has told its life, which an offer must name.
+    pub fn takes_guests(&self) -> bool {
+        let (news, now) = (self.news(), Instant::now());
+        let is_settled = matches!(news.settled, Some(Ok((at, _))) if now.duration_since(at) < SILENT_AFTER);
+        let takes = news.heard.as_ref().is_some_and(|(summary, _)| summary.takes_guests);
+        takes && is_settled && !news.is_silent(now) && !self.partner.is_leaving
+    }
+
+    pub fn prospect(&self) -> Prospect {
+        let news = self.news();
+        let told = news.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
+        let stock = |v1::GpuStock { gpu_type, free, price, all: _ }| Stock { gpu_type, free, price };
+        let took = news.settled.as_ref().and_then(|settled| settled.as_ref().ok()).map(|(_, took)| *took);
+        Prospect {
+            name: self.name.clone(),
+            region: told.region,
+            gpus: told.gpus.into_iter().map(stock).collect(),
+            data: told.data.into_iter().collect(),
+            round_trip_ms: took.unwrap_or_default().as_millis() as u64,
+        }
+    }
+
+    /// This cluster's summary as this partner gets it.
+    pub fn told(&self, own: v1::ClusterSummary) -> v1::ClusterSummary {
+        v1::ClusterSummary { takes_guests: self.partner.hosting(&self.name).is_ok(), ..own }
+    }
+
+    pub fn known(&self, state: &State) -> v1::KnownCluster {
         let news = self.news();
         let told = news.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
         let (cluster_id, addresses) = (trust::hex(&self.partner.cluster), self.partner.place.addresses.clone());
+        let unsettled = news.settled.as_ref().and_then(|settled| settled.as_ref().err());
+        let hosting = self.partner.hosting.as_ref();
         v1::KnownCluster {
             summary: Some(v1::ClusterSummary { name: self.name.clone(), cluster_id, addresses, ..told }),
             state: if news.is_silent(Instant::now()) { "SILENT" } else { "OK" }.to_owned(),
             heard_ms: news.heard.as_ref().map(|(_, at)| at.elapsed().as_millis() as u64),
-            trouble: news.trouble.clone(),
+            trouble: Some(&news.trouble).filter(|it| !it.is_empty()).or(unsettled).cloned().unwrap_or_default(),
+            lent: state.loans_to(self.partner.cluster).count() as u64,
+            guests: state.guests_of(self.partner.cluster, false).count() as u64,
+            account: hosting.map(|hosting| hosting.account.clone()).unwrap_or_default(),
+            tenant: hosting.map(|hosting| hosting.tenant.clone()).unwrap_or_default(),
+            is_leaving: self.partner.is_leaving,
         }
     }
 }
@@ -119,7 +178,20 @@ impl Api {
         all
     }
 
-    /// The same, once each partner has had its chance to be heard by this leader.
+    pub(super) fn link(&self, name: &str) -> Option<Link> {
+        self.link_to(self.replica.look(|state| Some(state.partners.get(&name.to_owned())?.cluster))?)
+    }
+
+    pub(super) fn link_to(&self, cluster: [u8; 16]) -> Option<Link> {
+        let mut links = self.links.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let partners = self.replica.look(|state| state.partners.clone());
+        let (name, partner) = partners.iter().find(|(_, partner)| partner.cluster == cluster)?;
+        let link = Link::new(&self.cluster, name, partner, links.get(&cluster)).ok()?;
+        links.insert(cluster, link.clone());
+        Some(link)
+    }
+
+    /// All of them, once each partner has had its chance to be heard by this leader.
     pub(super) async fn tried_links(&self) -> Result<Vec<Link>, Status> {
         self.context()?;
         let links = self.links();
@@ -143,7 +215,7 @@ impl Api {
         }
     }
 
-    async fn tell_all(&self, links: Vec<&Link>) {
+    pub(super) async fn tell_all(&self, links: Vec<&Link>) {
         if links.is_empty() {
             return;
         }
@@ -169,7 +241,7 @@ impl Api {
     async fn trade(&self, link: &Link, own: &v1::ClusterSummary) -> Result<(), String> {
         let text = |refusal: Status| refusal.message().to_owned();
         check_alike(&own.ca, &link.partner.place.ca).map_err(|_| BECAME_SECURE.to_owned())?;
-        let request = v1::TellRequest { proof: link.proof.clone(), summary: Some(own.clone()) };
+        let request = v1::TellRequest { proof: link.proof.clone(), summary: Some(link.told(own.clone())) };
         let theirs = link.client.tell(request).await.map_err(|error| error.to_string())?;
         self.hear(link, Some(theirs)).await.map_err(text)
     }
@@ -180,7 +252,7 @@ impl Api {
         check_alike(&link.partner.place.ca, &place.ca)?;
         let (cluster, is_taken) = (link.partner.cluster, link.news().take(summary, Instant::now()));
         if is_taken && (place != link.partner.place || self.replica.look(|state| state.awaits_partner(&cluster))) {
-            self.commit(None, actor(&link.name), command(Federate::Heard { cluster, place })).await?;
+            self.commit(None, actor(&link.name), Federate::Heard { cluster, place }.into()).await?;
         }
         Ok(())
     }

@@ -1,21 +1,21 @@
 //! Other clusters: `people` is the service for this cluster's users, `partners` the one for other clusters, `links` calls
-//! them and keeps what they told, and `summary` is what this cluster tells. Nothing that a job needs waits for a partner.
+//! them and keeps what they told, and `summary` is what this cluster tells. `lending` and `settling` move jobs, and `output`
+//! brings what these wrote. Nothing that a job of this cluster alone needs waits for a partner.
 
+mod estimates;
+mod lending;
 mod links;
+mod output;
 mod partners;
 mod people;
+mod settling;
 mod summary;
+mod wire;
 
 pub(super) use links::Links;
 use proto::{error, reason};
-use statemachine::command::Command;
-use statemachine::federation::Federate;
 use statemachine::record::PairKey;
 use tonic::Status;
-
-fn command(change: Federate) -> Command {
-    Command::Federate(Box::new(change))
-}
 
 /// A field of 32 hex digits.
 fn sixteen(field: &str, text: &str) -> Result<[u8; 16], Status> {

@@ -4,44 +4,34 @@ use proto::v1::jobs_server::Jobs;
 use proto::{Secret, error, reason, v1};
 use statemachine::federation::Federate;
 use statemachine::record::{Partner, Role};
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use super::links::{BECAME_SECURE, Link, actor};
-use super::{check_alike, command, pair_key, sixteen, summary};
-use crate::api::{Api, spec};
+use super::{check_alike, pair_key, sixteen, summary};
+use crate::api::Api;
 use crate::people::{By, Person};
 
-/// The user for which a partner's job is estimated.
-const GUEST: &str = "guest";
+/// The user for which a partner's job is estimated, if its jobs have no account here.
+pub(super) const GUEST: &str = "guest";
+
+/// The job with a command that stands in for its own.
+pub(super) fn stand_in(job: v1::JobSpec) -> v1::JobSpec {
+    v1::JobSpec { body: Some(v1::Body { argv: vec![GUEST.to_owned()], ..Default::default() }), ..job }
+}
 
 impl Api {
     /// The partner that calls. This replica's state is the present one afterwards.
-    async fn proven(&self, proof: Option<v1::PartnerProof>) -> Result<Link, Status> {
+    pub(super) async fn proven(&self, proof: Option<v1::PartnerProof>) -> Result<Link, Status> {
         let proof = proof.unwrap_or_default();
         let cluster = sixteen("proof.cluster_id", &proof.cluster_id)?;
         self.read(v1::ReadMode::Linearizable as i32).await?;
-        let link = self.links().into_iter().find(|link| link.partner.cluster == cluster);
+        let link = self.link_to(cluster);
         let link = link.filter(|link| Secret::from(trust::hex(&link.partner.key.0)).is(proof.key.as_bytes()));
         let unknown = "it does not know this cluster: it has left, or was restored from a copy of before the join";
         let link = link.ok_or_else(|| error::refusal(reason::NOT_FOUND, unknown))?;
         check_alike(&self.own_ca(), &link.partner.place.ca)
             .map_err(|_| error::refusal(reason::CONFLICT, BECAME_SECURE))?;
         Ok(link)
-    }
-
-    async fn estimated(&self, request: v1::EstimateRequest) -> Result<v1::StartElsewhere, Status> {
-        let v1::EstimateRequest { shape, limit_ms, devices, needs_container, .. } = request;
-        let body = Some(v1::Body { argv: vec![GUEST.to_owned()], ..Default::default() });
-        let image = if needs_container { GUEST.to_owned() } else { String::new() };
-        let job = v1::JobSpec { shape, limit_ms, devices, image, body, ..Default::default() };
-        let why = self.preview(self.state_now(), GUEST.to_owned(), spec::submit(job, self.replica.level())?).await?;
-        Ok(match (why.parts.is_empty(), why.latest_unix_ms) {
-            (false, _) => v1::StartElsewhere { latest_ms: Some(0), ..Default::default() },
-            (true, latest) => {
-                let latest_ms = (latest != 0).then(|| latest.saturating_sub(why.now_unix_ms).max(1).unsigned_abs());
-                v1::StartElsewhere { latest_ms, code: why.code, ..Default::default() }
-            }
-        })
     }
 }
 
@@ -60,9 +50,9 @@ impl v1::partners_server::Partners for Api {
             let what = "the invitation has ended, was used, or is not this cluster's";
             return Err(error::refusal(reason::INVITATION_REFUSED, what));
         }
-        let partner = Partner { cluster, key, given: Vec::new(), place };
+        let partner = Partner::new(cluster, key, Vec::new(), place);
         let admit = Federate::Admit { secret, name: theirs.name.clone(), partner };
-        self.commit(None, actor(&theirs.name), command(admit)).await?;
+        self.commit(None, actor(&theirs.name), admit.into()).await?;
         tracing::info!(partner = %theirs.name, "a cluster joined this one by an invitation");
         Ok(Response::new(self.summary()))
     }
@@ -72,25 +62,50 @@ impl v1::partners_server::Partners for Api {
         let request = request.into_inner();
         let link = self.proven(request.proof).await?;
         self.hear(&link, request.summary).await?;
-        Ok(Response::new(self.summary()))
+        Ok(Response::new(link.told(self.summary())))
     }
 
     async fn depart(&self, request: Request<v1::DepartRequest>) -> Result<Response<v1::DepartReply>, Status> {
         self.context()?;
         let Link { name, .. } = self.proven(request.into_inner().proof).await?;
-        self.commit(None, actor(&name), command(Federate::Leave { name: name.clone() })).await?;
+        self.commit(None, actor(&name), Federate::Left { name: name.clone() }.into()).await?;
         tracing::info!(partner = %name, "a partner cluster has left");
         Ok(Response::new(v1::DepartReply {}))
     }
 
+    async fn settle(&self, request: Request<v1::SettleRequest>) -> Result<Response<v1::Statement>, Status> {
+        self.context()?;
+        let request = request.into_inner();
+        let link = self.proven(request.proof).await?;
+        self.answer_ledger(&link, request.ledger.unwrap_or_default()).await.map(Response::new)
+    }
+
+    type ReadGuestLogStream = Streaming<v1::LogChunk>;
+
+    async fn read_guest_log(
+        &self,
+        request: Request<v1::ReadGuestLogRequest>,
+    ) -> Result<Response<Self::ReadGuestLogStream>, Status> {
+        self.guest_log(request.into_inner()).await.map(Response::new)
+    }
+
+    type FetchGuestFilesStream = Streaming<v1::FilePiece>;
+
+    async fn fetch_guest_files(
+        &self,
+        request: Request<v1::FetchGuestFilesRequest>,
+    ) -> Result<Response<Self::FetchGuestFilesStream>, Status> {
+        self.guest_files(request.into_inner()).await.map(Response::new)
+    }
+
     async fn estimate(&self, request: Request<v1::EstimateRequest>) -> Result<Response<v1::StartElsewhere>, Status> {
         let mut request = request.into_inner();
-        self.proven(request.proof.take()).await?;
+        let link = self.proven(request.proof.take()).await?;
         let refused = |refusal: Status| {
             let trouble = format!("it would refuse the job: {}", refusal.message());
             v1::StartElsewhere { trouble, ..Default::default() }
         };
-        Ok(Response::new(self.estimated(request).await.unwrap_or_else(refused)))
+        Ok(Response::new(self.estimated(&link, request).await.unwrap_or_else(refused)))
     }
 
     async fn glance(&self, request: Request<v1::GlanceRequest>) -> Result<Response<v1::ListJobsReply>, Status> {

@@ -1,25 +1,16 @@
 //! The service by which this cluster's people join, see and leave other clusters.
 
-use std::cmp::Reverse;
-use std::time::Duration;
-
-use futures::future::join_all;
-use proto::{Patience, error, reason, v1};
+use proto::{error, reason, v1};
+use statemachine::JobId;
 use statemachine::federation::{Federate, INVITATION_MS};
-use statemachine::record::{Partner, Phase};
-use statemachine::{JobId, State};
+use statemachine::record::{Hosting, Partner};
 use tonic::{Request, Response, Status};
 
-use super::links::{self, Link};
-use super::{check_alike, command, pair_key, sixteen, summary};
+use super::links::{self, BRIEF};
+use super::{check_alike, pair_key, sixteen, summary};
+use crate::api::Api;
 use crate::api::operate::Author;
 use crate::api::requests::request_id;
-use crate::api::{Api, spec};
-
-/// Partners that are asked about one job.
-const ASKED: usize = 5;
-/// For a call to a partner that a person waits for.
-const BRIEF: Patience = Patience { call: Duration::from_secs(2), attempt: Duration::from_secs(2) };
 
 #[tonic::async_trait]
 impl v1::clusters_server::Clusters for Api {
@@ -28,16 +19,36 @@ impl v1::clusters_server::Clusters for Api {
         _: Request<v1::ListClustersRequest>,
     ) -> Result<Response<v1::ListClustersReply>, Status> {
         let links = self.tried_links().await?;
-        let (summary, state) = (Some(self.summary()), "HERE".to_owned());
-        let here = v1::KnownCluster { summary, state, heard_ms: Some(0), ..Default::default() };
-        let clusters = [here].into_iter().chain(links.iter().map(Link::known)).collect();
-        Ok(Response::new(v1::ListClustersReply { clusters }))
+        let state = self.replica.state();
+        let partners: Vec<v1::KnownCluster> = links.iter().map(|link| link.known(&state)).collect();
+        let here = v1::KnownCluster {
+            summary: Some(self.summary()),
+            state: "HERE".to_owned(),
+            heard_ms: Some(0),
+            lent: partners.iter().map(|known| known.lent).sum(),
+            guests: partners.iter().map(|known| known.guests).sum(),
+            ..Default::default()
+        };
+        let asking = state.meta.federation.asking.iter().cloned().collect();
+        Ok(Response::new(v1::ListClustersReply { clusters: [vec![here], partners].concat(), asking }))
     }
 
     async fn set_cluster(&self, request: Request<v1::SetClusterRequest>) -> Result<Response<v1::ClusterReply>, Status> {
         let (author, request) = (Author::of(&request), request.into_inner());
-        let set = Federate::Set { name: request.name, region: request.region };
-        self.operate(&author, request_id(&request.request_id)?, command(set)).await?;
+        let prices = request.prices.map(|prices| prices.by_type.into_iter().collect());
+        let set = match (prices, request.data.map(|data| data.names.into_iter().collect())) {
+            (None, None) => Federate::Set { name: request.name, region: request.region },
+            (prices, data) if request.name.is_none() && request.region.is_none() => {
+                Federate::Advertise { prices, data }
+            }
+            _ => {
+                return Err(error::refusal(
+                    reason::INVALID_ARGUMENT,
+                    "a call sets name and region, or prices and data",
+                ));
+            }
+        };
+        self.operate(&author, request_id(&request.request_id)?, set.into()).await?;
         Ok(Response::new(v1::ClusterReply { name: self.replica.look(|state| state.meta.federation.name.clone()) }))
     }
 
@@ -48,7 +59,7 @@ impl v1::clusters_server::Clusters for Api {
         let (author, request) = (Author::of(&request), request.into_inner());
         let secret = request.secret_hash.as_ref().try_into();
         let secret = secret.map_err(|_| error::refusal(reason::INVALID_ARGUMENT, "secret_hash must have 32 bytes"))?;
-        self.operate(&author, request_id(&request.request_id)?, command(Federate::Invite { secret })).await?;
+        self.operate(&author, request_id(&request.request_id)?, Federate::Invite { secret }.into()).await?;
         let cluster_id = self.cluster.to_string();
         Ok(Response::new(v1::InviteClusterReply { cluster_id, ca: self.own_ca(), lasts_ms: INVITATION_MS }))
     }
@@ -69,14 +80,56 @@ impl v1::clusters_server::Clusters for Api {
         request: Request<v1::LeaveClusterRequest>,
     ) -> Result<Response<v1::LeaveClusterReply>, Status> {
         let (author, request) = (Author::of(&request), request.into_inner());
-        let link = self.links().into_iter().find(|link| link.name == request.name);
-        self.operate(&author, request_id(&request.request_id)?, command(Federate::Leave { name: request.name }))
-            .await?;
-        let told = match link {
+        let (name, link) = (request.name.clone(), self.link(&request.name));
+        self.operate(&author, request_id(&request.request_id)?, Federate::Leave { name }.into()).await?;
+        let waits = self.link(&request.name).is_some();
+        let told = match link.filter(|_| !waits) {
             Some(link) => depart(&link.client, link.proof).await,
             None => false,
         };
-        Ok(Response::new(v1::LeaveClusterReply { told }))
+        Ok(Response::new(v1::LeaveClusterReply { told, waits }))
+    }
+
+    async fn host_cluster(
+        &self,
+        request: Request<v1::HostClusterRequest>,
+    ) -> Result<Response<v1::ClusterReply>, Status> {
+        let author = Author::of(&request);
+        let v1::HostClusterRequest { request_id: id, name, account, tenant } = request.into_inner();
+        let hosting = (!account.is_empty()).then_some(Hosting { account, tenant });
+        self.operate(&author, request_id(&id)?, Federate::Host { name: name.clone(), hosting }.into()).await?;
+        // The partner need not wait for the next summary.
+        self.tell_all(self.link(&name).iter().collect()).await;
+        Ok(Response::new(v1::ClusterReply { name }))
+    }
+
+    async fn write_off_cluster(
+        &self,
+        request: Request<v1::WriteOffClusterRequest>,
+    ) -> Result<Response<v1::WriteOffClusterReply>, Status> {
+        let (author, request) = (Author::of(&request), request.into_inner());
+        let before = self.replica.state();
+        let cluster = before.partners.get(&request.name).map(|partner| partner.cluster).unwrap_or_default();
+        let write_off = Federate::WriteOff { name: request.name };
+        self.operate(&author, request_id(&request.request_id)?, write_off.into()).await?;
+        let job_ids = before.loans_to(cluster).map(|(id, ..)| id.0).collect();
+        let guests = before.guests_of(cluster, false).filter(|(_, guest)| guest.last.is_none()).count() as u64;
+        Ok(Response::new(v1::WriteOffClusterReply { job_ids, guests }))
+    }
+
+    async fn find_guest(&self, request: Request<v1::FindGuestRequest>) -> Result<Response<v1::FindGuestReply>, Status> {
+        let v1::FindGuestRequest { cluster, job_id } = request.into_inner();
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        if cluster == state.meta.federation.name {
+            return Ok(Response::new(v1::FindGuestReply { job_id }));
+        }
+        let missing = |what: String| error::refusal(reason::NOT_FOUND, what);
+        let home = state.partners.get(&cluster).ok_or_else(|| missing(format!("there is no partner {cluster:?}")))?;
+        let guests = state.guests_of(home.cluster, false).chain(state.guests_of(home.cluster, true));
+        let found = guests.filter(|(_, guest)| guest.home_job.0 == job_id).map(|(_, guest)| guest.job.0).max();
+        let unknown =
+            || missing(format!("{cluster}/{job_id} is no guest of this cluster: ask {cluster} for its job {job_id}"));
+        Ok(Response::new(v1::FindGuestReply { job_id: found.filter(|id| *id != 0).ok_or_else(unknown)? }))
     }
 
     async fn ask_elsewhere(
@@ -84,19 +137,7 @@ impl v1::clusters_server::Clusters for Api {
         request: Request<v1::AskElsewhereRequest>,
     ) -> Result<Response<v1::AskElsewhereReply>, Status> {
         self.context()?;
-        let Some(needs) = needs(&self.state_now(), JobId(request.into_inner().job_id)) else {
-            return Ok(Response::new(v1::AskElsewhereReply::default()));
-        };
-        let mut links = self.tried_links().await?;
-        let types = needs.shape.as_ref().map_or(&[][..], |shape| &shape.gpu_types);
-        links.sort_by_cached_key(|link| (link.is_silent(), Reverse(free_gpus(link, types))));
-        links.truncate(ASKED);
-        let asks: Vec<_> = links.into_iter().map(|link| ask(link, needs.clone())).collect();
-        let mut starts = join_all(asks).await;
-        starts.sort_by_key(|start| {
-            (start.latest_ms.unwrap_or(u64::MAX), !start.trouble.is_empty(), start.cluster.clone())
-        });
-        Ok(Response::new(v1::AskElsewhereReply { starts }))
+        self.starts_elsewhere(JobId(request.into_inner().job_id)).await.map(Response::new)
     }
 
     async fn list_jobs_elsewhere(
@@ -105,7 +146,7 @@ impl v1::clusters_server::Clusters for Api {
     ) -> Result<Response<v1::ListJobsReply>, Status> {
         self.context()?;
         let v1::ListJobsElsewhereRequest { cluster, list } = request.into_inner();
-        let link = self.links().into_iter().find(|link| link.name == cluster);
+        let link = self.link(&cluster);
         let link = link.ok_or_else(|| error::refusal(reason::NOT_FOUND, format!("there is no partner {cluster:?}")))?;
         let glance = v1::GlanceRequest { proof: link.proof, list };
         link.client.with_patience(BRIEF).staying().glance(glance).await.map(Response::new).map_err(passed_on)
@@ -132,8 +173,8 @@ impl Api {
         let client = links::client(&cluster, request.addresses.clone(), &request.ca)?;
         let meet = v1::MeetRequest { secret: request.secret, key: request.key.clone(), summary: Some(self.summary()) };
         let (theirs, place) = summary::accepted(Some(client.meet(meet).await.map_err(passed_on)?))?;
-        let partner = Partner { cluster, key, given: request.addresses, place };
-        match self.operate(author, id, command(Federate::Join { name: theirs.name.clone(), partner })).await {
+        let partner = Partner::new(cluster, key, request.addresses, place);
+        match self.operate(author, id, Federate::Join { name: theirs.name.clone(), partner }.into()).await {
             Err(refusal) if refusal.code() == tonic::Code::FailedPrecondition => {
                 depart(&client, Some(v1::PartnerProof { cluster_id: self.cluster.to_string(), key: request.key }))
                     .await;
@@ -152,50 +193,7 @@ fn passed_on(error: proto::Error) -> Status {
 }
 
 /// Whether the partner does not know this cluster any more.
-async fn depart(client: &proto::Client, proof: Option<v1::PartnerProof>) -> bool {
+pub(super) async fn depart(client: &proto::Client, proof: Option<v1::PartnerProof>) -> bool {
     let answer = client.with_patience(BRIEF).depart(v1::DepartRequest { proof }).await;
     answer.err().is_none_or(|error| error.reason() == reason::NOT_FOUND.name)
-}
-
-/// What a job needs, if it waits for room and names nothing that only this cluster has.
-fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
-    let id = state.unbegun_task(id).map_or(id, |(array, _)| array);
-    let job = &state.jobs.get(&id)?.value;
-    // A task has no record before its first attempt.
-    let is_pending =
-        state.tasks.get(&state.task_to_start(id, 0)?).is_none_or(|task| task.value.phase == Phase::Pending);
-    let waits = is_pending && job.ended.is_none() && !job.holds.any();
-    let v1::JobSpec { shape, limit_ms, devices, .. } = spec::shown(state, job, None);
-    let shape = v1::Shape { exclude: Vec::new(), ..shape? };
-    let needs_container = job.spec.shape.machines.as_ref().is_some_and(|machines| machines.containers);
-    (waits && shape.nodelist.is_empty() && job.spec.reservation().is_empty()).then_some(v1::EstimateRequest {
-        proof: None,
-        shape: Some(shape),
-        limit_ms,
-        devices,
-        needs_container,
-    })
-}
-
-/// Of these types; without any, of all.
-fn free_gpus(link: &Link, types: &[String]) -> u64 {
-    let stock = link.known().summary.unwrap_or_default().gpus.into_iter();
-    let wanted = stock.filter(|stock| types.is_empty() || types.contains(&stock.gpu_type));
-    wanted.fold(0, |sum, stock| sum.saturating_add(stock.free))
-}
-
-async fn ask(link: Link, needs: v1::EstimateRequest) -> v1::StartElsewhere {
-    let estimate = async {
-        let _turn = link.asking.lock().await;
-        let request = v1::EstimateRequest { proof: link.proof.clone(), ..needs };
-        link.client.estimate(request).await.map_err(|error| error.to_string())
-    };
-    let answer = match link.is_silent() {
-        true => Err("it is silent".to_owned()),
-        false => {
-            tokio::time::timeout(BRIEF.call, estimate).await.unwrap_or(Err("it did not answer in time".to_owned()))
-        }
-    };
-    let start = answer.unwrap_or_else(|trouble| v1::StartElsewhere { trouble, ..Default::default() });
-    v1::StartElsewhere { cluster: link.name.clone(), ..start }
 }

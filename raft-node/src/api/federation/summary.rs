@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use proto::v1::{self, GpuState};
 use proto::{Message, error, reason};
+use statemachine::federation::ADDRESSES;
 use statemachine::record::Whereabouts;
 use statemachine::{GpuTypeId, State};
 use tonic::Status;
@@ -14,9 +15,8 @@ use crate::api::overview::{gpu_states, point};
 use crate::api::{Api, roll};
 
 const GPU_TYPES: usize = 16;
-const ADDRESSES: usize = 16;
 /// More than a summary with the longest names and addresses has.
-const BYTES: usize = 8 << 10;
+const BYTES: usize = 12 << 10;
 
 impl Api {
     /// The fingerprint of the cluster's CA; empty if the cluster is open.
@@ -38,10 +38,12 @@ impl Api {
             gpus: self.stock(&state),
             running_jobs: state.leases.len() as u64,
             waiting_jobs: point(&state).waiting_jobs,
+            data: state.meta.federation.data.iter().cloned().collect(),
+            takes_guests: false,
         }
     }
 
-    fn stock(&self, state: &State) -> Vec<v1::GpuStock> {
+    pub(super) fn stock(&self, state: &State) -> Vec<v1::GpuStock> {
         let unheard = self.unheard(state);
         let hidden = hidden(state, &unheard);
         let mut types: BTreeMap<GpuTypeId, v1::GpuStock> = BTreeMap::new();
@@ -53,7 +55,11 @@ impl Api {
                 stock.free += u64::from(is == GpuState::Free);
             }
         }
-        let named = |(id, stock)| v1::GpuStock { gpu_type: state.gpu_type_name(id).to_owned(), ..stock };
+        let named = |(id, stock)| {
+            let gpu_type = state.gpu_type_name(id).to_owned();
+            let price = state.meta.federation.prices.get(&gpu_type).copied().unwrap_or(0);
+            v1::GpuStock { gpu_type, price, ..stock }
+        };
         let mut stock: Vec<v1::GpuStock> = types.into_iter().map(named).collect();
         stock.sort_by_key(|stock| Reverse(stock.all));
         stock.truncate(GPU_TYPES);

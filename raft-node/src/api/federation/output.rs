@@ -1,0 +1,163 @@
+//! The output and the files of an attempt that ran in a partner cluster. A client calls a replica of its own as it would call
+//! the agent, with its permit; that replica asks the partner, which asks the agent. Each of them passes the stream on.
+
+use std::future::ready;
+
+use proto::client::Transport;
+use proto::v1::agent_files_client::AgentFilesClient;
+use proto::v1::agent_logs_client::AgentLogsClient;
+use proto::{abroad, error, reason, v1};
+use statemachine::record::{Job, Phase, Task};
+use statemachine::{JobId, NodeId, State, TaskKey, Token};
+use tonic::{Request, Response, Status, Streaming};
+
+use super::links::Link;
+use crate::api::Api;
+use crate::api::history::Unread;
+
+fn missing(what: impl Into<String>) -> Status {
+    error::refusal(reason::NOT_FOUND, what.into())
+}
+
+fn not_passed_on<T>() -> Result<T, Status> {
+    Err(Status::unimplemented("of a job in another cluster only the output and the files are passed on"))
+}
+
+/// A refusal of the partner or its agent keeps its code, which tells the client whether to wait.
+fn passed_on(link: &Link, error: proto::Error) -> Status {
+    match error {
+        proto::Error::Refused { code, message, .. } => Status::new(code, message),
+        other => Status::unavailable(format!("cluster {}: {other}", link.name)),
+    }
+}
+
+impl Api {
+    /// From memory or history.
+    async fn with_task(&self, state: &State, id: JobId) -> Result<(Job, Option<Task>), Status> {
+        let find = || -> Result<_, Unread> {
+            if let Some(job) = state.jobs.get(&id) {
+                let task = state.tasks.get(&TaskKey::only(id));
+                return Ok((job.value.clone(), task.map(|task| task.value.clone())));
+            }
+            let row = self.image()?.history(state, id)?.ok_or_else(|| missing(format!("there is no job {id}")))?;
+            Ok((row.job.value.clone(), row.task.as_ref().map(|task| task.value.clone())))
+        };
+        self.mending(|| ready(find())).await
+    }
+
+    /// Home's side: the partner that has the attempt with this token, and what it calls that attempt.
+    async fn lent<T>(
+        &self,
+        request: &Request<T>,
+        token: u64,
+        permit: Option<&v1::Permit>,
+    ) -> Result<(Link, Option<v1::GuestMachine>, u64), Status> {
+        let named = request.metadata().get(abroad::HEADER).and_then(|named| abroad::read(named.to_str().ok()?));
+        let (job_id, nth) = named.ok_or_else(|| missing("this is a replica, and no machine's agent"))?;
+        self.check_permit(permit, token)?;
+        let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let (job, task) = self.with_task(&state, JobId(job_id)).await?;
+        let live = job.loan().and_then(|loan| {
+            let live = loan.live.as_ref().filter(|live| loan.token(live.attempt).0 == token)?;
+            Some((&loan.cluster, loan.guest, live.lease))
+        });
+        let past = task.iter().flat_map(|task| &task.attempts).filter(|row| row.token.0 == token);
+        let past = past.filter_map(|row| row.stay.as_ref()).map(|stay| (&stay.cluster, stay.guest, stay.lease)).next();
+        let (cluster, guest, lease) =
+            live.or(past).ok_or_else(|| missing("the job had no such attempt in a partner"))?;
+        let link = self.link(cluster).ok_or_else(|| missing(format!("{cluster} is no partner any more")))?;
+        let machine = v1::GuestMachine { proof: link.proof.clone(), guest_id: guest.0, job_id, nth };
+        Ok((link, Some(machine), lease.0))
+    }
+
+    /// The partner's side: the agent that has this attempt of a guest of the caller's, and a permit for it.
+    async fn hosted(
+        &self,
+        machine: Option<v1::GuestMachine>,
+        token: u64,
+    ) -> Result<(Transport, Option<v1::Permit>), Status> {
+        let v1::GuestMachine { proof, guest_id, job_id, nth } = machine.unwrap_or_default();
+        let link = self.proven(proof).await?;
+        let state = self.replica.state();
+        let (job, task) = self.with_task(&state, JobId(guest_id)).await?;
+        let is_theirs =
+            job.origin().is_some_and(|origin| (origin.home, origin.job.0) == (link.partner.cluster, job_id));
+        let node = task.filter(|_| is_theirs).and_then(|task| machine_of(&state, &task, Token(token), nth as usize));
+        let node = state.node_name(node.ok_or_else(|| missing("it knows no such attempt of the job"))?);
+        let agent =
+            web::Host::agent(self, node).ok_or_else(|| missing(format!("it no longer knows machine {node}")))?;
+        Ok((agent, self.permit_of(vec![token], false)?))
+    }
+
+    pub(super) async fn guest_log(&self, request: v1::ReadGuestLogRequest) -> Result<Streaming<v1::LogChunk>, Status> {
+        let read = request.read.unwrap_or_default();
+        let (agent, permit) = self.hosted(request.machine, read.token).await?;
+        Ok(AgentLogsClient::new(agent).read_log(v1::ReadLogRequest { permit, ..read }).await?.into_inner())
+    }
+
+    pub(super) async fn guest_files(
+        &self,
+        request: v1::FetchGuestFilesRequest,
+    ) -> Result<Streaming<v1::FilePiece>, Status> {
+        let fetch = request.fetch.unwrap_or_default();
+        let (agent, permit) = self.hosted(request.machine, fetch.token).await?;
+        Ok(AgentFilesClient::new(agent).fetch_files(v1::FetchFilesRequest { permit, ..fetch }).await?.into_inner())
+    }
+}
+
+fn machine_of(state: &State, task: &Task, token: Token, nth: usize) -> Option<NodeId> {
+    if task.phase == (Phase::Leased { token }) {
+        return Some(state.leases.get(&token)?.value.parts.get(nth)?.node);
+    }
+    task.attempts.iter().find(|row| row.token == token)?.nodes.get(nth).copied()
+}
+
+#[tonic::async_trait]
+impl v1::agent_logs_server::AgentLogs for Api {
+    type ReadLogStream = Streaming<v1::LogChunk>;
+
+    async fn read_log(&self, request: Request<v1::ReadLogRequest>) -> Result<Response<Self::ReadLogStream>, Status> {
+        let asked = request.get_ref();
+        let (link, machine, token) = self.lent(&request, asked.token, asked.permit.as_ref()).await?;
+        let read = Some(v1::ReadLogRequest { token, permit: None, ..request.into_inner() });
+        let chunks = link.patient().read_guest_log(v1::ReadGuestLogRequest { machine, read }).await;
+        chunks.map(Response::new).map_err(|error| passed_on(&link, error))
+    }
+
+    async fn identify(&self, _: Request<v1::IdentifyRequest>) -> Result<Response<v1::IdentifyReply>, Status> {
+        not_passed_on()
+    }
+
+    type SendInputStream = Streaming<v1::InputWanted>;
+
+    async fn send_input(
+        &self,
+        _: Request<Streaming<v1::InputPiece>>,
+    ) -> Result<Response<Self::SendInputStream>, Status> {
+        not_passed_on()
+    }
+
+    async fn measure(&self, _: Request<v1::MeasureRequest>) -> Result<Response<v1::MeasureReply>, Status> {
+        not_passed_on()
+    }
+}
+
+#[tonic::async_trait]
+impl v1::agent_files_server::AgentFiles for Api {
+    type FetchFilesStream = Streaming<v1::FilePiece>;
+
+    async fn fetch_files(
+        &self,
+        request: Request<v1::FetchFilesRequest>,
+    ) -> Result<Response<Self::FetchFilesStream>, Status> {
+        let asked = request.get_ref();
+        let (link, machine, token) = self.lent(&request, asked.token, asked.permit.as_ref()).await?;
+        let fetch = Some(v1::FetchFilesRequest { token, permit: None, ..request.into_inner() });
+        let pieces = link.patient().fetch_guest_files(v1::FetchGuestFilesRequest { machine, fetch }).await;
+        pieces.map(Response::new).map_err(|error| passed_on(&link, error))
+    }
+
+    async fn look(&self, _: Request<v1::LookRequest>) -> Result<Response<v1::LookReply>, Status> {
+        not_passed_on()
+    }
+}
