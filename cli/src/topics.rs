@@ -77,6 +77,8 @@ Variables that a job finds:
   ARES_TASK_ITEM        of a task of a sweep: its line of --each-line, or its element of --from-json
   ARES_JOB_ID, ARES_ATTEMPT, ARES_FENCING_TOKEN
                         which job and attempt this is, and the token to pass along with each write
+  ARES_LEASE, ARES_HOME_JOB
+                        the attempt's lease in the cluster that runs it; in a partner cluster, the job at its home: munich/17
   ARES_NODE, ARES_NODES, ARES_GPUS, ARES_LIMIT_MS, ARES_KILL_GRACE_MS
                         the machine, how many machines and GPUs the attempt has, and its bounds (0: none)
   ARES_RESTORE_FROM     the newest checkpoint of an earlier attempt, or of the job that was resubmitted: ares checkpoint done

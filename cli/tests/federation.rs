@@ -1,8 +1,8 @@
-//! Clusters of real processes that become partners.
+//! Clusters of real processes that become partners, and lend each other jobs.
 
 use serde_json::{Value, json};
 
-use crate::cluster::{Cluster, Ran};
+use crate::cluster::{Cluster, Ran, account};
 
 fn admin(cluster: &Cluster, args: &[&str]) -> Ran {
     cluster.ares(&[&["clusters"], args, &["--join-token", &cluster.token]].concat())
@@ -101,4 +101,130 @@ fn secure_partners_follow_each_others_replicas() {
     for key in [String::new(), "0".repeat(32)] {
         assert_eq!(runtime.block_on(ask(key)).reason(), "NOT_FOUND");
     }
+}
+
+/// berlin runs the jobs of munich.
+fn lend_to(munich: &Cluster, berlin: &Cluster, user: &str) {
+    join(berlin, &invite(munich, "munich"), "berlin").ok();
+    admin(berlin, &["host", "munich", "--account", user]).ok().says(&["in tenant guests"]);
+}
+
+#[test]
+fn a_job_runs_in_a_partner_and_is_followed_at_home() {
+    let (munich, berlin) = (Cluster::with_machines(), Cluster::with_machines());
+    munich.ares(&["submit", "--cluster", "berlin", "--", "true"]).refused(3, &["--cluster", "no such partner"]);
+    munich.ares(&["submit", "--return-after", "1h", "--", "true"]).refused(2, &["add --anywhere"]);
+    munich.ares(&["submit", "--anywhere", "--nodelist", "gpus", "--", "true"]).refused(2, &["its own cluster alone"]);
+    join(&berlin, &invite(&munich, "munich"), "berlin").ok();
+
+    let script = "echo $ARES_HOME_JOB $ARES_FENCING_TOKEN $ARES_ATTEMPT $SEED; echo 42 >answer; [ $ARES_ATTEMPT = 2 ]";
+    let job = munich.submit(&["--cluster", "berlin", "--gpus", "2", "-e", "SEED=7"], script);
+    munich.ares(&["why", &job]).ok().shows(&["ELSEWHERE", "berlin: it runs no jobs of munich"]);
+    admin(&berlin, &["host", "munich", "--account", "root"]).refused(2, &["not root"]);
+    admin(&berlin, &["host", "munich", "--account", "guest"]).ok();
+    munich.ares(&["wait", &job]).ok();
+    let ended = munich.json(&["show", &job]);
+    assert_eq!((&ended["attempt"], &ended["attempts"][1]["nodes"]), (&json!(2), &json!(["berlin/gpus"])), "{ended}");
+    let token = ended["result"]["token"].as_str().expect("a token");
+    munich.ares(&["logs", &job]).ok().shows(&[&format!("munich/{job} {token} 2 7")]);
+    let fetched = munich.path("fetched");
+    munich.ares(&["fetch", &job, "answer", "--to", &fetched.display().to_string()]).ok();
+    assert_eq!(std::fs::read_to_string(fetched.join("answer")).ok().as_deref(), Some("42\n"));
+    let guest = berlin.json(&["show", &format!("munich/{job}")]);
+    assert_eq!((&guest["user"], &guest["tenant"]), (&json!("guest"), &json!("guests")));
+
+    munich.ares(&["run", "--cluster", "berlin", "--", "sh", "-c", "echo there; exit 3"]).code(3).shows(&["there"]);
+    let array = munich.submit(&["--cluster", "berlin", "--array", "3-5"], "echo task $ARES_TASK_INDEX");
+    munich.ares(&["logs", "-f", &array]).ok().shows(&["task 3", "task 4", "task 5"]);
+
+    let long = munich.submit(&["--cluster", "berlin", "--gpus", "8"], "sleep 600");
+    munich.until_state(&long, "RUNNING");
+    munich.ares(&["show", &long]).ok().shows(&["to berlin since", "berlin/gpus: rank 0, GPUs"]);
+    let behind = munich.submit(&["--cluster", "berlin", "--gpus", "8"], "true");
+    munich.until("it waits in berlin", |munich| munich.json(&["show", &behind])["lent"]["id"].is_u64());
+    munich.ares(&["why", &behind]).ok().shows(&["LENT", "berlin: it is to wait (GPUS_BUSY)"]);
+    munich.ares(&["update", &behind, "--time-limit", "1h"]).refused(5, &["is lent to berlin"]);
+    munich.ares(&["clusters", "write-off", "berlin"]).refused(5, &["was heard", "--force"]);
+    munich.ares(&["clusters", "leave", "berlin"]).ok().says(&["ends with the last"]);
+    munich.ares(&["cancel", &long]).ok();
+    munich.until_state(&long, "CANCELLED");
+    munich.until_state(&behind, "SUCCEEDED");
+    berlin.until("the partnership has ended", |berlin| partner(berlin).is_null());
+
+    let history = munich.path("history").display().to_string();
+    munich.ares(&["history", "export", &history]).ok();
+    munich.ares(&["verify", "--history", &history]).ok();
+}
+
+#[test]
+fn jobs_leave_a_full_cluster_and_come_back_from_one_that_is_gone() {
+    let (munich, mut berlin) = (Cluster::with_machines(), Cluster::with_machines());
+    lend_to(&munich, &berlin, "guest");
+    let fits = munich.submit(&["--anywhere", "--gpus", "8", "-t", "5m"], "sleep 600");
+    munich.until_state(&fits, "RUNNING");
+    assert_eq!(munich.json(&["show", &fits])["lent"], Value::Null, "it starts at home");
+    let small_gain = munich.submit(&["--anywhere", "--gpus", "4", "-t", "1m"], "true");
+    munich.ares(&["why", &small_gain]).ok().shows(&["berlin: it would start now", "10 min"]);
+    let later = munich.submit(&["--cluster", "berlin"], "true");
+    munich.ares(&["wait", &later]).ok();
+    assert_eq!(munich.json(&["show", &small_gain])["state"], "PENDING", "five minutes are no gain");
+
+    munich.ares(&["update", &fits, "--time-limit", "2h"]).ok();
+    munich.ares(&["wait", &small_gain]).ok();
+    let away = munich.submit(&["--anywhere", "--gpus", "8"], "sleep 600");
+    munich.until_state(&away, "RUNNING");
+    let lent = munich.json(&["show", &away]);
+    assert_eq!(lent["lent"]["cluster"], "berlin");
+
+    berlin.kill_replica(0);
+    munich.ares(&["cancel", &fits]).ok();
+    munich.ares(&["clusters", "write-off", "berlin", "--force"]).ok().says(&[&format!("Back from it: job {away}")]);
+    munich.until("it runs at home", |munich| munich.json(&["show", &away])["placement"][0]["node"] == "gpus");
+    let token = |job: &Value| job["token"].as_str().and_then(|token| token.parse::<u64>().ok());
+    assert!(token(&munich.json(&["show", &away])) > token(&lent), "the older attempt is fenced");
+    berlin.restart_replica(0);
+    berlin.until_state(&lent["lent"]["id"].to_string(), "CANCELLED");
+    munich.ares(&["cancel", &away]).ok();
+    munich.until_state(&away, "CANCELLED");
+    let history = munich.path("history").display().to_string();
+    munich.ares(&["history", "export", &history]).ok();
+    munich.ares(&["verify", "--history", &history]).ok();
+}
+
+#[test]
+fn a_secure_partner_runs_guests_under_its_account_and_passes_their_output_on() {
+    let secure = || Cluster::founded(&["--bootstrap", "--secure"]);
+    let (munich, mut berlin) = (secure(), secure());
+    berlin.agent("n1", &[]);
+    let user = account();
+    if user == "root" {
+        // No guest runs as root, and this machine lacks the account.
+        lend_to(&munich, &berlin, "no-such-account");
+        let job = munich.submit(&["--cluster", "berlin"], "true");
+        munich.until("its attempt is refused", |munich| {
+            munich.json(&["show", &job])["attempts"][0]["text"]
+                .as_str()
+                .is_some_and(|it| it.contains("no-such-account"))
+        });
+        munich.ares(&["cancel", &job]).ok();
+        admin(&berlin, &["host", "munich", "--account", "daemon"]).ok();
+    } else {
+        lend_to(&munich, &berlin, &user);
+    }
+    let ran = munich.ares(&["run", "--cluster", "berlin", "-D", "/", "--", "id", "-un"]).ok();
+    assert_eq!(ran.out.trim(), if user == "root" { "daemon" } else { &user });
+
+    let job = munich.json(&["show", "last"]);
+    let token = job["result"]["token"].as_str().and_then(|token| token.parse().ok()).expect("a token");
+    let without_permit = async {
+        let tls = trust::Tls::of_client(munich.ca.parse().expect("a CA")).expect("a client");
+        let client = proto::Client::new(munich.servers.clone(), proto::Identity::default().trusting(Some(tls)));
+        let address = proto::abroad::address(job["id"].as_u64().expect("an id"), 0);
+        let mut relay = proto::v1::agent_logs_client::AgentLogsClient::new(
+            client.transport_to_agent(&address).expect("a transport"),
+        );
+        relay.read_log(proto::v1::ReadLogRequest { token, ..Default::default() }).await.map(drop)
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    assert_eq!(runtime.block_on(without_permit).map_err(|status| status.code()), Err(tonic::Code::PermissionDenied));
 }

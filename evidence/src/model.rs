@@ -95,6 +95,8 @@ pub(crate) struct Model {
     gpu_fence: BTreeMap<String, (u64, At)>,
     job_fence: BTreeMap<u64, (u64, At)>,
     lock_token: BTreeMap<String, u64>,
+    /// Jobs whose last attempt was in a partner cluster, with its token: their fence has moved without a lease here.
+    abroad: BTreeMap<u64, u64>,
 }
 
 impl Model {
@@ -115,6 +117,7 @@ impl Model {
             gpu_fence: BTreeMap::new(),
             job_fence: BTreeMap::new(),
             lock_token: BTreeMap::new(),
+            abroad: BTreeMap::new(),
         }
     }
 
@@ -128,8 +131,10 @@ impl Model {
                 _ => None,
             })
             .collect();
+        let lease = |event: &Event| if let What::Lease(lease) = &event.what { Some(lease.token) } else { None };
+        let leased: BTreeSet<u64> = revision.events.iter().filter_map(lease).collect();
         for event in &revision.events {
-            self.event(At { line: event.line, rev: revision.rev }, event, &granted)?;
+            self.event(At { line: event.line, rev: revision.rev }, event, &granted, &leased)?;
         }
         for event in &revision.events {
             self.settled(At { line: event.line, rev: revision.rev }, event)?;
@@ -172,7 +177,7 @@ impl Model {
         Ok(())
     }
 
-    fn event(&mut self, at: At, event: &Event, granted: &BTreeSet<u64>) -> Verdict {
+    fn event(&mut self, at: At, event: &Event, granted: &BTreeSet<u64>, leased: &BTreeSet<u64>) -> Verdict {
         match &event.what {
             What::Job(job) => {
                 self.jobs.insert(job.job_id, job.clone());
@@ -182,7 +187,12 @@ impl Model {
             What::Lease(lease) => self.granted(at, lease, granted.contains(&lease.token)),
             What::LeaseClosed { token } => self.closed(at, *token),
             What::Result(result) => self.result(at, result),
-            What::JobFence { job, token } => self.job_fence(at, *job, *token),
+            What::JobFence { job, token } => {
+                if !leased.contains(token) && self.jobs.get(job).is_none_or(|job| job.abroad.is_some()) {
+                    self.abroad.insert(*job, *token);
+                }
+                self.job_fence(at, *job, *token)
+            }
             What::GpuFence { gpu, token } => self.gpu_fence(at, gpu, *token),
             What::Lock { name, token } => self.lock(at, name, *token),
         }
@@ -214,6 +224,7 @@ impl Model {
         self.open_of_job.insert(lease.job_id, lease.token);
         let attempt = Attempt { at, number: lease.attempt, token: lease.token };
         self.attempts.insert(lease.job_id, attempt);
+        self.abroad.remove(&lease.job_id);
         self.open.insert(lease.token, held);
         Ok(())
     }
@@ -296,6 +307,8 @@ impl Model {
     fn next_attempt(&self, held: &Held, is_grant: bool) -> Verdict {
         let (job, number) = (held.lease.job_id, held.lease.attempt);
         match self.attempts.get(&job) {
+            // The history has no numbers of a partner's attempts.
+            _ if self.abroad.contains_key(&job) => Ok(()),
             Some(last) if is_grant && number != last.number.saturating_add(1) => {
                 let what = format!("Job {job} had attempt {}, the next one is {number}", last.number);
                 broken("retries_bounded", what, vec![last.told(), held.told()], ATTEMPT_BACK)
@@ -353,7 +366,12 @@ impl Model {
             let facts = vec![first.fact(told(before)), at.fact(told(result))];
             return broken("result_once", what, facts, TWO_RESULTS);
         }
-        if let Some(last) = self.attempts.get(&job) {
+        if let Some(last) = self.abroad.get(&job).filter(|last| result.token.is_some_and(|token| token != **last)) {
+            let what =
+                format!("The result of job {job} is not of its last attempt, which had token {last} in a partner");
+            return broken("result_once", what, vec![at.fact(told(result))], TWO_RESULTS);
+        }
+        if let Some(last) = self.attempts.get(&job).filter(|_| !self.abroad.contains_key(&job)) {
             let stale = result.token.is_some_and(|token| token != last.token) || result.attempt != last.number;
             if stale {
                 let token = result.token.map_or("no token".to_owned(), |token| format!("token {token}"));

@@ -84,6 +84,8 @@ pub(crate) struct Job {
     /// For a job without a fixed number of nodes: how many times its GPUs may be doubled.
     #[serde(default)]
     pub doublings: Option<u32>,
+    /// Set if it may run in a partner cluster.
+    pub abroad: Option<serde_json::Value>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]

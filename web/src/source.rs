@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use proto::client::Transport;
-use proto::{Failure, reason, v1};
+use proto::{Failure, abroad, reason, v1};
 use tonic::codegen::http::StatusCode;
 use tonic::{Code, Status, Streaming};
 
@@ -28,6 +28,8 @@ pub(crate) struct Source {
     pub(crate) attempt: u32,
     pub(crate) token: u64,
     pub(crate) node: String,
+    /// Its name, or what stands for the address of a partner's machine.
+    agent: String,
     /// The attempt is not over.
     pub(crate) is_live: bool,
     pub(crate) permit: Option<v1::Permit>,
@@ -88,10 +90,11 @@ impl Source {
             }
         };
         let mut ranks = 0;
-        for (node, its) in nodes {
+        for (nth, (node, its)) in nodes.into_iter().enumerate() {
             ranks += its;
             if rank < ranks {
-                return Ok(Self { attempt, token, node: node.to_owned(), is_live, permit: job.permit.clone() });
+                let agent = if abroad::is_abroad(node) { abroad::address(job.id, nth) } else { node.to_owned() };
+                return Ok(Self { attempt, token, node: node.to_owned(), agent, is_live, permit: job.permit.clone() });
             }
         }
         Err(Problem::missing("rank", format!("{rank}; job {} has 0 to {}", job.id, ranks.saturating_sub(1))))
@@ -104,7 +107,7 @@ impl Source {
             return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::STOPPING, what));
         }
         let unknown = || Problem::not_found(format!("node {} of this attempt is no longer known", self.node));
-        host.agent(&self.node).ok_or_else(unknown)
+        host.agent(&self.agent).ok_or_else(unknown)
     }
 
     /// What the agent answers. One whose disk hangs takes a call, and then says nothing.

@@ -72,6 +72,12 @@ pub(crate) struct Submission {
     gpu_ids: String,
     rank_variables: Option<bool>,
     warning: Option<Warning>,
+    anywhere: bool,
+    clusters: Vec<String>,
+    region: String,
+    max_price: Option<f64>,
+    data_mib: HashMap<String, u64>,
+    return_after_ms: u64,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -130,6 +136,9 @@ impl Submission {
             ("gpu_ids", self.is_by_index()),
             ("rank_variables", self.rank_variables == Some(false)),
             ("warning", self.warning.is_some()),
+            ("anywhere", self.anywhere),
+            ("clusters", !self.clusters.is_empty()),
+            ("region", !self.region.is_empty()),
         ];
         newer.into_iter().filter(|(_, is_given)| *is_given).map(|(name, _)| name).collect()
     }
@@ -179,8 +188,31 @@ impl Submission {
             array,
             nice: self.nice,
             devices: self.devices.clone(),
+            abroad: self.abroad()?,
             body: Some(self.into_body()),
         })
+    }
+
+    fn abroad(&self) -> Result<Option<v1::Abroad>, Problem> {
+        let is_named = !self.clusters.is_empty() || !self.region.is_empty();
+        if self.anywhere && is_named {
+            return Err(Problem::of_field("anywhere", "true beside clusters or region; name either"));
+        }
+        let conditions = [
+            ("max_price", self.max_price.is_some()),
+            ("data_mib", !self.data_mib.is_empty()),
+            ("return_after_ms", self.return_after_ms > 0),
+        ];
+        if let Some((field, _)) = conditions.into_iter().find(|(_, is_set)| *is_set && !self.anywhere && !is_named) {
+            return Err(Problem::of_field(field, "set without anywhere, clusters or region; name one"));
+        }
+        Ok((self.anywhere || is_named).then(|| v1::Abroad {
+            clusters: self.clusters.clone(),
+            region: self.region.clone(),
+            max_price: self.max_price.map(|price| (price * 100.0).round() as u32),
+            data: self.data_mib.clone(),
+            return_after_ms: self.return_after_ms,
+        }))
     }
 
     /// The indexes of the tasks: those that are named, or one for each item.
@@ -274,7 +306,8 @@ impl Submission {
 }
 
 /// What the cluster calls by another name than a submission does, beside the structures around its fields.
-const NAMES: [(&str, &str); 10] = [
+const NAMES: [(&str, &str); 11] = [
+    ("data", "data_mib"),
     ("argv", "command"),
     ("cwd", "directory"),
     ("retry.max", "retries"),
@@ -289,7 +322,7 @@ const NAMES: [(&str, &str); 10] = [
 
 /// The submission's name of a field.
 fn named(field: &str) -> &str {
-    let inner = ["shape.", "body.", "attached."].into_iter().find_map(|outer| field.strip_prefix(outer));
+    let inner = ["shape.", "body.", "attached.", "abroad."].into_iter().find_map(|outer| field.strip_prefix(outer));
     let field = inner.unwrap_or(field);
     NAMES.iter().find(|(theirs, _)| *theirs == field).map_or(field, |known| known.1)
 }

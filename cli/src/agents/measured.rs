@@ -33,7 +33,7 @@ pub struct Measured {
 /// Asks all machines of the job, for at most `patience`; none if it does not run. In a secure cluster the job needs its
 /// permit, unless it is the user's own.
 pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<Measured> {
-    if job.token == 0 || job.started_clock_ms == 0 {
+    if job.token == 0 || job.started_clock_ms == 0 || job.lent.is_some() {
         return Vec::new();
     }
     let until = Instant::now() + patience;

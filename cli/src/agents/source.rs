@@ -121,6 +121,9 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: Which) -> Result<
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.clone()).unwrap_or_default();
     let at = (which.rank / shape.ranks_per_node.max(1)) as usize;
     let Some(node) = past.nodes.get(at) else { return Ok(None) };
+    if proto::abroad::is_abroad(node) {
+        return Ok(Some(of(past.token, node, proto::abroad::address(job.id, at))));
+    }
     let list = async |client: Client| client.list_nodes(named([node])).await;
     let nodes = follower.call(job.id, list).await?.nodes;
     let machine = called(nodes, node).ok_or_else(|| {
@@ -159,6 +162,10 @@ pub fn gone(source: &Source, status: Option<tonic::Status>) -> Failure {
         Some(Code::NotFound) => Failure::new(NOT_FOUND, format!("node {} has no such output: {detail}", source.node))
             .advise("what is left of the job: ares show"),
         Some(Code::PermissionDenied) => Failure::new(NOT_ALLOWED, format!("node {}: {detail}", source.node)),
+        _ if proto::abroad::is_abroad(&source.node) => {
+            Failure::new(UNAVAILABLE, format!("node {} can't be reached: {detail}", source.node))
+                .advise("look at its cluster with ares clusters; the output stays on that machine")
+        }
         _ => Failure::new(
             UNAVAILABLE,
             format!("the agent of node {} ({}) does not answer: {detail}", source.node, source.address),

@@ -40,6 +40,9 @@ enum Verb {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let Verb::Done { path, step, token } = args.verb;
+    // A partner's job has a token of its home's, and this cluster knows the attempt by its lease.
+    let variable = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
+    let token = variable("ARES_LEASE").filter(|_| variable("ARES_FENCING_TOKEN") == Some(token)).unwrap_or(token);
     let path = whole(path)?;
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
     let is_own = own.is_some_and(|own| is_below(Path::new(&path), &own));

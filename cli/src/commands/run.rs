@@ -113,7 +113,8 @@ pub async fn submit_and_stream(
         return Err(failure.advise("ares submit takes the same options, and ares logs -f last then follows all tasks"));
     }
     one_output(&mut spec).iter().for_each(|slip| eprintln!("{slip}"));
-    spec.body.get_or_insert_default().input = is_piped();
+    let stays = spec.abroad.is_none();
+    spec.body.get_or_insert_default().input = stays && is_piped();
     within_level(client, &mut spec).await?;
     let body = spec.body.clone().unwrap_or_default();
     let (has_input, told) = (body.input, directory::told(&body));
@@ -134,16 +135,18 @@ pub async fn submit_and_stream(
         eprintln!("It ends if this terminal closes; Ctrl-] three times leaves it running.");
     } else if !quiet && !signals.has_terminal() && io::stderr().is_terminal() {
         eprintln!("Ctrl-C cancels it. If this terminal closes, it goes on until ares cancel {job_id}.");
-        if io::stdin().is_terminal() {
+        if stays && io::stdin().is_terminal() {
             eprintln!("What you type does not reach it: for input() or a debugger use ares run --pty.");
         }
     }
     hopeless(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
     if !has_input && is_waiting() {
-        eprintln!(
-            "Job {job_id} does not get what is piped to this command: the cluster's feature level is too low, see ares cluster level."
-        );
+        let why = match stays {
+            true => "the cluster's feature level is too low, see ares cluster level",
+            false => "it may run in another cluster",
+        };
+        eprintln!("Job {job_id} does not get what is piped to this command: {why}.");
     }
     if !quiet {
         hints::away(client, &spec).await.iter().for_each(|hint| eprintln!("{hint}"));

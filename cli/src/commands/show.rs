@@ -19,7 +19,7 @@ use crate::texts::attempts::placement;
 use crate::texts::end::why_ended;
 use crate::texts::shape::{each_rank, wished};
 use crate::texts::waits::reason;
-use crate::texts::{again, draining, memory, resubmit, silence};
+use crate::texts::{again, draining, elsewhere, memory, resubmit, silence};
 use crate::words::{labelled, moment, numbered, quoted, signal_name, span};
 
 #[derive(Debug, clap::Args)]
@@ -66,6 +66,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 }
             }
             more.extend(silence::lines(&client, &job).await);
+            more.extend(elsewhere::silence(&client, &job).await.map(|told| ("Silent", told)));
             more.extend(again::later(&client, &job).await.map(|later| ("Again as", later)));
             let tasks = again::lines(&client, &job).await;
             let has_tasks = !tasks.is_empty();
@@ -150,6 +151,13 @@ fn print_state(job: &v1::Job, name: &str) {
         line("Held", &array::all_indexes(&job.held_indexes));
     }
     line("Reason", &reason(job, jiff::Timestamp::now().as_millisecond()));
+    line("Guest", &if job.home.is_empty() { String::new() } else { format!("job {} of a partner", job.home) });
+    if let Some(v1::Lent { cluster, job_id, since_unix_ms }) = &job.lent {
+        let there = if *job_id == 0 { String::new() } else { format!(", as its job {job_id}") };
+        line("Lent", &format!("to {cluster} since {}{there}", moment(*since_unix_ms)));
+    } else if !job.reason.contains(&job.loan_remark) {
+        line("Last loan", &job.loan_remark);
+    }
     line("Starts by", &moment(job.latest_start_unix_ms));
 }
 
@@ -178,6 +186,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
         array: _,
         nice,
         devices,
+        abroad,
     } = spec;
     let (shape, body) = (shape.unwrap_or_default(), body.unwrap_or_default());
     line("Command", &quoted(&body.argv));
@@ -193,6 +202,7 @@ fn print_wishes(job: &v1::Job, spec: v1::JobSpec) {
     let nice = if nice == 0 { String::new() } else { format!(", nice {nice}") };
     line("Priority", &format!("{priority}{class}{nice}"));
     print_machines(&shape);
+    line("Clusters", &abroad.as_ref().map(crate::job::abroad::options).unwrap_or_default().join(" "));
     line("Devices", &numbered(&devices).join(", "));
     line("Labels", &labelled(&labels).join(", "));
     line("Each rank", &each_rank(&shape));

@@ -28,16 +28,20 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
         let job_id = args.job.resolve(&client).await?;
         let request = v1::WhyJobRequest { job_id, read: read_mode(args.stale) };
         let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
-        let starts = elsewhere::ask(&client, &why).await;
-        let mut more: Vec<String> = starts.iter().map(|start| elsewhere::line(start, why.now_unix_ms)).collect();
+        let asked = elsewhere::ask(&client, &why).await;
+        let mut more = elsewhere::lines(&asked, why.now_unix_ms);
         if global.output == Format::Table && why.code.is_empty() {
             let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
             more = silence::lines(&client, &job).await.iter().map(|(name, told)| row(name, told)).collect();
             more.extend(draining::told(&client, &job).await.map(|told| row("Draining", &format!("{told}."))));
             more.extend(enforced::told(&client, &job).await.iter().map(|told| row("Limits", told)));
+            more.extend(
+                job.lent.iter().map(|lent| row("Lent", &format!("to {}, as its job {}", lent.cluster, lent.job_id))),
+            );
+            more.extend(elsewhere::silence(&client, &job).await.map(|told| row("Silent", &told)));
             more.extend(ended(&job));
         }
-        Ok::<_, Failure>((why, starts, more))
+        Ok::<_, Failure>((why, asked.starts, more))
     })?;
     match global.output {
         Format::Json | Format::Jsonl => {

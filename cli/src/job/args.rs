@@ -2,6 +2,7 @@
 
 use proto::{Client, v1};
 
+use super::abroad::AbroadArgs;
 use super::container::ContainerArgs;
 use super::devices::{self, Device};
 use super::files::FileArgs;
@@ -178,6 +179,8 @@ pub struct JobArgs {
     files: FileArgs,
     #[command(flatten)]
     container: ContainerArgs,
+    #[command(flatten)]
+    abroad: AbroadArgs,
     /// The command and its arguments
     #[arg(last = true, value_name = "COMMAND")]
     command: Vec<String>,
@@ -321,6 +324,7 @@ impl JobArgs {
             reservation: self.reservation.clone(),
             array: self.files.array(self.array.as_deref())?,
             devices: devices::counts(&self.devices),
+            abroad: self.abroad.read()?,
         })
     }
 

@@ -1,5 +1,6 @@
 //! A job's description: from the options that `submit`, `run` and `dev --` share to what the cluster gets.
 
+pub mod abroad;
 pub mod after;
 mod args;
 pub mod container;

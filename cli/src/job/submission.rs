@@ -12,6 +12,7 @@ use crate::refusal::with_options;
 pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
     let (nice, devices, image) = (spec.nice != 0, !spec.devices.is_empty(), !spec.image.is_empty());
     let after_start = spec.after.iter().any(|after| after.kind == "after");
+    let may_leave = spec.abroad.is_some();
     let body = spec.body.get_or_insert_default();
     let has = |of: fn(&v1::Attached) -> &String| body.attached.as_ref().is_some_and(|it| !of(it).is_empty());
     let is = |of: fn(&v1::Attached) -> bool| body.attached.as_ref().is_some_and(of);
@@ -22,6 +23,7 @@ pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(),
         (body.gpu_indexes, "--gpu-ids", 2),
         (body.no_rank_variables, "--rank-variables", 2),
         (image, "--image", 2),
+        (may_leave, "a job in another cluster", 2),
         (body.terminal, "--pty", 2),
         (body.warning.is_some(), "--signal", 2),
         (has(|attached| &attached.script), "a script that travels with its job", 2),
@@ -101,6 +103,10 @@ const FLAGS: &[(&str, &str)] = &[
     ("begin_wall_ms", "--begin"),
     ("deadline_wall_ms", "--deadline"),
     ("after", "--after"),
+    ("abroad.clusters", "--cluster"),
+    ("abroad.region", "--region"),
+    ("abroad.data", "--data"),
+    ("abroad.return_after_ms", "--return-after"),
     ("array_limit", "--array-limit"),
 ];
 

@@ -1,4 +1,5 @@
-//! One job by its id, `17_5` for the task of index 5 of array 17, and `last` for the caller's newest job.
+//! One job by its id, `17_5` for the task of index 5 of array 17, `last` for the caller's newest job, and `munich/17` for
+//! a partner's job that runs here.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,8 +17,10 @@ const LAST: &str = "last";
 /// A job by its id, or the task of an array by the array's id and its index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobRef {
-    /// `None`: the caller's newest job.
+    /// `None`: the caller's newest job, or a guest.
     id: Option<u64>,
+    /// Its home, and its id there.
+    guest: Option<(&'static str, u64)>,
     index: Option<u32>,
 }
 
@@ -25,6 +28,11 @@ impl FromStr for JobRef {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
+        let at_home = text.split_once('/').filter(|(home, _)| !home.is_empty());
+        if let Some((home, id)) = at_home.and_then(|(home, id)| Some((home, id.parse().ok()?))) {
+            // A command line has few words, and they live as long as the program.
+            return Ok(Self { id: None, guest: Some((home.to_owned().leak(), id)), index: None });
+        }
         let (id, index) = match text.split_once('_') {
             Some((id, index)) => (id, Some(index)),
             None => (text, None),
@@ -36,15 +44,16 @@ impl FromStr for JobRef {
             )
         };
         let id = if id == LAST { None } else { Some(id.parse().map_err(|_| job())?) };
-        Ok(Self { id, index: index.map(str::parse).transpose().map_err(|_| job())? })
+        Ok(Self { id, guest: None, index: index.map(str::parse).transpose().map_err(|_| job())? })
     }
 }
 
 impl fmt::Display for JobRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.id {
-            Some(id) => id.fmt(f)?,
-            None => f.write_str(LAST)?,
+        match (self.id, self.guest) {
+            (Some(id), _) => id.fmt(f)?,
+            (None, Some((home, id))) => write!(f, "{home}/{id}")?,
+            (None, None) => f.write_str(LAST)?,
         }
         self.index.map_or(Ok(()), |index| write!(f, "_{index}"))
     }
@@ -52,7 +61,7 @@ impl fmt::Display for JobRef {
 
 impl JobRef {
     pub fn of(id: u64) -> Self {
-        Self { id: Some(id), index: None }
+        Self { id: Some(id), guest: None, index: None }
     }
 
     /// A task of the array that this names.
@@ -74,11 +83,14 @@ impl JobRef {
         self.index.map(|_| Self { index: None, ..self })
     }
 
-    /// The same with the newest job's id in place of `last`.
+    /// The same with an id in place of `last`, or of a guest's name.
     pub async fn known(self, client: &Client) -> Result<Self, Failure> {
-        let id = match self.id {
-            Some(id) => id,
-            None => newest(client).await?,
+        let id = match (self.id, self.guest) {
+            (Some(id), _) => id,
+            (None, Some((home, job_id))) => {
+                client.find_guest(v1::FindGuestRequest { cluster: home.to_owned(), job_id }).await?.job_id
+            }
+            (None, None) => newest(client).await?,
         };
         Ok(Self { id: Some(id), ..self })
     }
@@ -150,10 +162,10 @@ mod tests {
 
     #[test]
     fn a_task_is_named_by_its_array_and_index() {
-        assert_eq!("17_5".parse(), Ok(JobRef { id: Some(17), index: Some(5) }));
+        assert_eq!("17_5".parse(), Ok(JobRef::of(17).task(5)));
         assert_eq!("17".parse(), Ok(JobRef::of(17)));
-        assert_eq!("last_5".parse(), Ok(JobRef { id: None, index: Some(5) }));
-        for text in ["17_5", "17", "last", "last_0"] {
+        assert_eq!("last_5".parse(), Ok(JobRef { id: None, guest: None, index: Some(5) }));
+        for text in ["17_5", "17", "last", "last_0", "eu_west-1/17"] {
             assert_eq!(text.parse::<JobRef>().map(|job| job.to_string()), Ok(text.to_owned()));
         }
         for text in ["17_", "_5", "x", "17_5_6", "", "last_", "latest"] {

@@ -14,6 +14,9 @@ pub fn placement(part: &v1::PlacedPart) -> String {
     let listed = |numbers: &[u32]| numbers.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     let gpus = listed(&part.gpu_slots);
     let gpus = if gpus.is_empty() { String::new() } else { format!(", GPUs {gpus}") };
+    if proto::abroad::is_abroad(&part.node) {
+        return format!("{}: {ranks}{gpus}", part.node);
+    }
     let mut devices: Vec<_> = part.devices.iter().map(|(of, own)| format!(", {of} {}", listed(&own.numbers))).collect();
     devices.sort_unstable();
     let (devices, cores) = (devices.concat(), counted(part.cores, "core"));

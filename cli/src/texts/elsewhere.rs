@@ -1,31 +1,64 @@
-//! When partner clusters would start a job like one that waits here.
+//! When partner clusters would start a job that waits here, and what became of the one that has it.
 
 use std::time::Duration;
 
 use proto::{Client, v1};
 
 use super::why::row;
-use crate::words::to_come;
+use crate::output::visible;
+use crate::words::{span, to_come};
 
 /// `why` also answers without a leader, and only a leader asks partners.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Empty without partners, and if the leader does not answer.
-pub async fn ask(client: &Client, why: &v1::Why) -> Vec<v1::StartElsewhere> {
+pub async fn ask(client: &Client, why: &v1::Why) -> v1::AskElsewhereReply {
     if !why.has_partners || why.code.is_empty() || !why.parts.is_empty() {
-        return Vec::new();
+        return v1::AskElsewhereReply::default();
     }
     let asked = tokio::time::timeout(PATIENCE, client.ask_elsewhere(v1::AskElsewhereRequest { job_id: why.job_id }));
-    asked.await.ok().and_then(Result::ok).unwrap_or_default().starts
+    asked.await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
-pub fn line(start: &v1::StartElsewhere, now_unix_ms: i64) -> String {
-    const THERE: &str = "such a job, submitted there,";
-    let told = match start.latest_ms {
-        _ if !start.trouble.is_empty() => start.trouble.clone(),
-        Some(0) => format!("{THERE} would start now"),
-        Some(ms) => format!("{THERE} would start by {}", to_come(now_unix_ms.saturating_add_unsigned(ms), now_unix_ms)),
-        None => format!("{THERE} would wait ({}), and its start can't be told", start.code),
+pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
+    let (head, verb) = match asked {
+        v1::AskElsewhereReply { is_lent: true, .. } => ("There", "it is to"),
+        v1::AskElsewhereReply { may_leave: true, .. } => ("Elsewhere", "it would"),
+        _ => ("Elsewhere", "such a job, submitted there, would"),
     };
-    row("Elsewhere", &format!("{}: {told}", start.cluster))
+    let line = |start: &v1::StartElsewhere| {
+        let told = match start.latest_ms {
+            _ if !start.trouble.is_empty() => start.trouble.clone(),
+            _ if asked.may_leave && !start.no_guests.is_empty() => start.no_guests.clone(),
+            Some(0) => format!("{verb} start now"),
+            Some(ms) => format!("{verb} start by {}", to_come(now_unix_ms.saturating_add_unsigned(ms), now_unix_ms)),
+            None => format!("{verb} wait ({}), and its start can't be told", start.code),
+        };
+        let reason =
+            if asked.is_lent && !start.reason.is_empty() { format!("; {}", start.reason) } else { String::new() };
+        row(head, &visible(&format!("{}: {told}{reason}", start.cluster)))
+    };
+    let would_take = |start: &v1::StartElsewhere| start.latest_ms.is_some() && start.no_guests.is_empty();
+    let rule = match asked.may_leave {
+        true => {
+            "it goes where it starts 10 min and a quarter of its wait sooner; with no start known here, where it starts now"
+        }
+        false => "a job that is submitted with --anywhere goes there if that is much sooner",
+    };
+    let rule = (!asked.is_lent && asked.starts.iter().any(would_take)).then(|| row("", rule));
+    asked.starts.iter().map(line).chain(rule).collect()
+}
+
+/// For a lent job whose partner is not heard: what is shown of it may be out of date.
+pub async fn silence(client: &Client, job: &v1::Job) -> Option<String> {
+    let name = &job.lent.as_ref()?.cluster;
+    let listed = tokio::time::timeout(PATIENCE, client.list_clusters(v1::ListClustersRequest {})).await.ok()?.ok()?;
+    let is_it = |known: &v1::KnownCluster| known.summary.as_ref().is_some_and(|summary| summary.name == *name);
+    let known = listed.clusters.into_iter().find(is_it).filter(|known| known.state == "SILENT")?;
+    let since = known.heard_ms.map(|ms| format!(" for {}", span(ms as i64))).unwrap_or_default();
+    let then = match job.spec.as_ref().and_then(|spec| spec.abroad.as_ref()).map_or(0, |it| it.return_after_ms) {
+        0 => format!("If it is gone for ever: ares clusters write-off {name}"),
+        ms => format!("The job comes back after {} of that", span(ms as i64)),
+    };
+    Some(format!("{name} was not heard{since}, and the job may have gone on there. {then}"))
 }

@@ -43,6 +43,7 @@ pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
         array,
         nice,
         devices,
+        abroad,
     } = job.spec.clone()?;
     let v1::Body {
         argv,
@@ -114,6 +115,7 @@ pub fn line(job: &v1::Job, site_lease_ms: u64) -> Option<String> {
     line.say(!mail_types.is_empty(), "--mail-type", mail_types.join(","));
     line.say(!mail_user.is_empty(), "--mail-user", mail_user);
     line.say(slurm, "--compat", "slurm");
+    line.0.extend(abroad.iter().flat_map(crate::job::abroad::options));
     line.0.extend(mix_types.then(|| "--mix-types".to_owned()));
     line.0.extend(once.then(|| "--once".to_owned()));
     let id = if job.array_job_id == 0 { job.id } else { job.array_job_id };

@@ -90,6 +90,12 @@ class Options(TypedDict, total=False):
     gpu_ids: str
     rank_variables: bool
     warning: Mapping[str, int]
+    anywhere: bool
+    clusters: Sequence[str]
+    region: str
+    max_price: float
+    data_mib: Mapping[str, int]
+    return_after_ms: int
 
 
 class Changes(TypedDict, total=False):

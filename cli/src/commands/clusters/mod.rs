@@ -2,6 +2,7 @@
 
 mod invitation;
 mod list;
+mod loans;
 
 use std::process::ExitCode;
 
@@ -13,16 +14,18 @@ use crate::Global;
 use crate::connect::level::needs_level;
 use crate::connect::{address, client, client_with_token, reachable, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
+use crate::job::abroad::hundredths;
 use crate::output::{self, Format};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Partners see each other's free GPUs and queues: ares why names the start that a job would have there, and ares queue \
---clusters lists their jobs. Each job runs in the cluster that it was submitted to. The replicas of one cluster are in ares cluster.
+Partners see each other's free GPUs and queues, and run the jobs that are submitted with --anywhere, --cluster or --region \
+once an admin lets them. The replicas of one cluster are in ares cluster.
 
 EXAMPLES:
-  ares clusters invite --name munich    # prints a line: type it in the other cluster, with --name berlin
-  ares clusters                         # both, with their free GPUs")]
+  ares clusters invite --name munich          # prints a line: type it in the other cluster, with --name berlin
+  ares clusters host munich --account guest   # in berlin: munich's jobs may run here
+  ares clusters                               # both, with their free GPUs")]
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
@@ -32,8 +35,8 @@ pub struct Args {
 enum Verb {
     /// This cluster and its partners, as without a word
     List,
-    /// Give this cluster its name or its region
-    Set(Own),
+    /// Give this cluster its name, region, prices or data sets
+    Set(Set),
     /// Print the line with which one other cluster joins, within an hour
     Invite(Admin),
     /// Become a partner of the cluster that has printed this line
@@ -46,7 +49,11 @@ enum Verb {
         #[command(flatten)]
         admin: Admin,
     },
-    /// End the partnership with a cluster, on both sides if it answers
+    /// Let a partner's jobs run here
+    Host(loans::Host),
+    /// A partner is gone for ever: the jobs that it had wait here again. If it still runs one, that job runs twice
+    WriteOff(loans::WriteOff),
+    /// End the partnership with a cluster once no job is lent either way; on both sides if it answers
     #[command(alias = "remove")]
     Leave {
         /// Its name
@@ -65,6 +72,18 @@ struct Own {
 }
 
 #[derive(Debug, clap::Args)]
+struct Set {
+    #[command(flatten)]
+    own: Own,
+    /// What a GPU hour costs partners, such as h100=2.10; may be repeated, and replaces all prices. Empty for none
+    #[arg(long, value_name = "TYPE=PRICE")]
+    price: Option<Vec<String>>,
+    /// The data sets that the machines have, with commas; replaces the list. Empty for none
+    #[arg(long, value_delimiter = ',', value_name = "NAME")]
+    data: Option<Vec<String>>,
+}
+
+#[derive(Debug, clap::Args)]
 struct Admin {
     #[command(flatten)]
     own: Own,
@@ -77,14 +96,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let name = match args.verb {
         None | Some(Verb::List) => return list::run(&global),
         Some(Verb::Invite(admin)) => return invite(admin, &global),
-        Some(Verb::Set(Own { name: None, region: None })) => {
-            return Err(Failure::usage("nothing is to be set").advise("add --name NAME or --region REGION"));
-        }
-        Some(Verb::Set(own)) => {
-            let name = runtime()?.block_on(set(&client(&global)?, own))?;
-            eprintln!("It is set: ares clusters shows it.");
-            name
-        }
+        Some(Verb::Set(args)) => set_all(args, &global)?,
+        Some(Verb::Host(args)) => loans::host(args, &global)?,
+        Some(Verb::WriteOff(args)) => loans::write_off(args, &global)?,
         Some(Verb::Join { addresses, invitation, admin }) => join(&addresses, &invitation, admin, &global)?,
         Some(Verb::Leave { partner }) => leave(partner, &global)?,
     };
@@ -96,13 +110,38 @@ pub fn run(args: Args, global: Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
+fn set_all(Set { own, price, data }: Set, global: &Global) -> Result<String, Failure> {
+    let named = |all: Vec<String>| all.into_iter().filter(|it| !it.is_empty()).map(|it| it.trim().to_ascii_lowercase());
+    let priced = |text: String| {
+        let price = text.split_once('=').and_then(|(of, price)| Some((of.to_owned(), hundredths(price).ok()?)));
+        price.ok_or_else(|| Failure::usage(format!("--price {text:?} is no price")).advise("write such as h100=2.10"))
+    };
+    let prices = price.map(|all| named(all).map(priced).collect()).transpose()?.map(|by_type| v1::Prices { by_type });
+    let data = data.map(|all| v1::DataSets { names: named(all).collect() });
+    let advertises = prices.is_some() || data.is_some();
+    if own.name.is_none() && own.region.is_none() && !advertises {
+        return Err(Failure::usage("nothing is to be set").advise("add --name NAME, --region, --price or --data"));
+    }
+    let client = client(global)?;
+    let name = runtime()?.block_on(async {
+        let name = set(&client, own).await?;
+        if !advertises {
+            return Ok(name);
+        }
+        let request = v1::SetClusterRequest { request_id: proto::request_id(), prices, data, ..Default::default() };
+        client.set_cluster(request).await.map(|reply| reply.name).map_err(refused)
+    })?;
+    eprintln!("It is set: ares clusters shows it.");
+    Ok(name)
+}
+
 /// Returns the cluster's name; empty if nothing was to be set.
 async fn set(client: &Client, Own { name, region }: Own) -> Result<String, Failure> {
     needs_level(client, &[(true, "ares clusters", 2)]).await?;
     if name.is_none() && region.is_none() {
         return Ok(String::new());
     }
-    let request = v1::SetClusterRequest { request_id: proto::request_id(), name, region };
+    let request = v1::SetClusterRequest { request_id: proto::request_id(), name, region, ..Default::default() };
     Ok(client.set_cluster(request).await.map_err(refused)?.name)
 }
 
@@ -153,7 +192,9 @@ fn join(addresses: &str, invitation: &Secret, admin: Admin, global: &Global) -> 
         }
         joined.map_err(refused)
     })?;
-    eprintln!("{name} and this cluster are partners: ares clusters shows both.");
+    eprintln!(
+        "{name} and this cluster are partners: ares clusters shows both. Its jobs run here after: ares clusters host {name} --account USER"
+    );
     Ok(name)
 }
 
@@ -167,9 +208,13 @@ async fn named(client: &Client) -> Result<Own, Failure> {
 
 fn leave(name: String, global: &Global) -> Result<String, Failure> {
     let request = v1::LeaveClusterRequest { request_id: proto::request_id(), name: name.clone() };
-    match runtime()?.block_on(client(global)?.leave_cluster(request)).map_err(refused)?.told {
-        true => eprintln!("{name} and this cluster are partners no more."),
-        false => eprintln!(
+    match runtime()?.block_on(client(global)?.leave_cluster(request)).map_err(refused)? {
+        v1::LeaveClusterReply { waits: true, .. } => eprintln!(
+            "Jobs are lent between {name} and this cluster: no new one is, and the partnership ends with the last. If {name} is \
+             gone for ever: ares clusters write-off {name}"
+        ),
+        v1::LeaveClusterReply { told: true, .. } => eprintln!("{name} and this cluster are partners no more."),
+        _ => eprintln!(
             "{name} is no partner any more, but could not be told. If it still lists this cluster, its admin types ares clusters leave."
         ),
     }
