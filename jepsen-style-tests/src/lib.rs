@@ -9,6 +9,7 @@ pub mod corrupt;
 pub mod damage;
 pub mod disk;
 pub mod faults;
+pub mod federation_sim;
 pub mod fleet;
 pub mod history;
 pub mod hunt;

@@ -67,3 +67,13 @@ fn a_secure_cluster_keeps_roles_and_keys_through_its_faults() {
     }
     panic!("never reached: {missing:?}; without effect: {idle:?}");
 }
+
+#[test]
+fn ten_full_clusters_do_not_run_over_an_idle_one_and_a_seed_is_one_run() {
+    use jepsen_style_tests::federation_sim::{Setup, Story, run};
+    let herd = run(Setup::telling(Story::Herd, 1), false);
+    assert_eq!(herd.failure, None);
+    assert!(herd.counts["a guest started"] >= 12 && herd.counts["an offer was declined"] > 0, "{herd:?}");
+    let restores = Setup::telling(Story::Restores, 1);
+    assert_eq!(run(restores, false), run(restores, false));
+}

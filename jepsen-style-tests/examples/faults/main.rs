@@ -68,6 +68,9 @@ enum Run {
     ///
     /// With --tier raft each seed is a group of 3 to 7 real replicas with the real openraft, log and snapshots on a simulated
     /// network and simulated disks, under its own faults for 20 s.
+    ///
+    /// With --tier federation each seed is 3 or 11 clusters that lend each other jobs, under cuts, restores and wrong words
+    /// for 5 minutes.
     Sim(Sim),
     /// One seed of the Raft tier, for `sim` to start
     #[cfg(feature = "simulated")]

@@ -1,12 +1,13 @@
-//! `run sim`: seeds of either tier, and what was kept of earlier failures.
+//! `run sim`: seeds of each tier, and what was kept of earlier failures.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use jepsen_style_tests::shrink;
 use jepsen_style_tests::sim::shrink::Corpus;
 use jepsen_style_tests::sim::{campaign, fault};
+use jepsen_style_tests::{seeds, shrink};
 use serde::de::DeserializeOwned;
 
 use crate::hunts::plant;
@@ -16,7 +17,8 @@ pub struct Sim {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// What is simulated: `core`, everything but Raft; `raft`, the replicas with openraft, log and snapshots
+    /// What is simulated: `core`, everything but Raft; `raft`, the replicas with openraft, log and snapshots; `federation`, clusters
+    /// that lend each other jobs
     #[arg(long, value_enum, default_value_t = Tier::Core)]
     pub tier: Tier,
     /// How many seeds, counted up from the first [default: 1, or as many as the other limits let]
@@ -55,6 +57,7 @@ pub struct Sim {
 pub enum Tier {
     Core,
     Raft,
+    Federation,
 }
 
 #[cfg(feature = "simulated")]
@@ -78,6 +81,9 @@ pub fn simulate(options: Sim) -> ExitCode {
     if options.tier == Tier::Raft {
         return simulate_raft(options);
     }
+    if options.tier == Tier::Federation {
+        return simulate_federation(&options);
+    }
     if let Some(dir) = &options.replay {
         let failure = |corpus: &Corpus| corpus.run(options.trace).failure;
         return replay(dir, |corpus| failure(corpus).map(|failure| (failure.invariant, failure.detail)));
@@ -100,10 +106,51 @@ pub fn simulate(options: Sim) -> ExitCode {
     if valid { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+fn simulate_federation(options: &Sim) -> ExitCode {
+    use jepsen_style_tests::federation_sim::{REQUIRED, Report, Setup, run};
+    let wall = options.wall_seconds.map(Duration::from_secs);
+    let count = options.seeds.unwrap_or(if wall.is_some() { u64::MAX } else { 1 });
+    let limits = seeds::Limits { count, wall, jobs: options.jobs, keep_going: options.keep_going };
+    let one = |nth: u64| {
+        let setup = Setup::of(options.seed.wrapping_add(nth));
+        Some((setup, run(setup, options.trace)))
+    };
+    let (mut counts, mut ran, mut failed, mut simulated_ms) = (BTreeMap::<&str, u64>::new(), 0, 0, 0);
+    let has_failed = |(_, report): &(Setup, Report)| report.failure.is_some();
+    seeds::run(limits, one, has_failed, |(Setup { seed, story, .. }, report)| {
+        (ran, simulated_ms) = (ran + 1, simulated_ms + report.simulated_ms);
+        report.counts.iter().for_each(|(what, times)| *counts.entry(what).or_default() += times);
+        if let Some(failure) = report.failure {
+            failed += 1;
+            println!(
+                "seed {seed} ({story:?}): {} is broken after {} ms: {}",
+                failure.invariant, failure.at_ms, failure.detail
+            );
+            println!("  again: jepsen-style-tests/run sim --tier federation --seed {seed} --trace");
+        }
+    });
+    println!("{ran} seeds from {}, {:.1} simulated hours; {failed} failed", options.seed, simulated_ms as f64 / 3.6e6);
+    counts.iter().for_each(|(what, times)| println!("{times:>8}  {what}"));
+    let missed: Vec<_> = REQUIRED.iter().filter(|what| ran >= 100 && !counts.contains_key(**what)).collect();
+    missed.iter().for_each(|what| println!("never happened: {what}"));
+    if failed == 0 && missed.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
 /// Whether the tier has such faults.
 fn known_kinds(options: &Sim) -> Result<(), String> {
     let kinds: Vec<&str> = match options.tier {
         Tier::Core => fault::KINDS.to_vec(),
+        Tier::Federation
+            if options.only.is_empty()
+                && options.corpus.is_none()
+                && options.replay.is_none()
+                && options.minutes_simulated.is_none() =>
+        {
+            return Ok(());
+        }
+        Tier::Federation => {
+            return Err("--only, --corpus, --replay and --minutes-simulated are not for the federation tier".into());
+        }
         #[cfg(feature = "simulated")]
         Tier::Raft => jepsen_style_tests::raft_sim::fault::Kind::ALL.iter().map(|kind| kind.name()).collect(),
         #[cfg(not(feature = "simulated"))]

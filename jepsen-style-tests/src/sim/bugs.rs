@@ -7,6 +7,7 @@ use planted::Bug;
 
 use super::campaign::{self, Plan};
 use super::setup::Setup;
+use crate::federation_sim::{self, Story};
 
 /// Seeds whose traces must be those of the plain build when no bug is chosen.
 pub const SAME: u64 = 5;
@@ -39,6 +40,22 @@ pub fn breaks(bug: Bug) -> &'static [&'static str] {
         Bug::VoteNotKept => &["vote_kept"],
         Bug::LeaderRestored | Bug::LearnerCounts => &["nothing_lost", "log_matching", "committed_stays"],
         Bug::FenceNotSynced => &["fence_kept"],
+        // Of the federation tier: an attempt that should not be shows in whichever way comes first.
+        Bug::UnknownIsBack
+        | Bug::OfferToAnyLife
+        | Bug::HomeAsksNoPartner
+        | Bug::PartnersNotNamed
+        | Bug::AnyLoanAdopted
+        | Bug::OldHomeHeard
+        | Bug::AnswersToAnyLife => &["one_attempt_alive", "token_grows", "nothing_after_result", "success_is_kept"],
+        Bug::StartWhileAway | Bug::NoSpan | Bug::RightByOffice | Bug::RightByAnswer | Bug::DeposedAnswers => {
+            &["one_attempt_alive"]
+        }
+        Bug::ResultForgottenEarly => &["success_is_kept"],
+        Bug::TokensOfThePartner => &["token_grows", "result_once"],
+        Bug::TokensGoOn => &["token_grows", "one_attempt_alive"],
+        Bug::CancelledAtOnce => &["nothing_after_result"],
+        Bug::AnyLoanMayEndIt => &["result_once"],
     }
 }
 
@@ -66,6 +83,11 @@ pub fn in_raft(bug: Bug) -> bool {
     )
 }
 
+/// Whether the bug is about loans between clusters: these stand last in the list.
+pub fn in_federation(bug: Bug) -> bool {
+    bug >= Bug::UnknownIsBack
+}
+
 /// Whether hundreds of seeds may pass before one shows the bug.
 pub fn is_rare(bug: Bug) -> bool {
     matches!(bug, Bug::NoMargin | Bug::AckAfterEnd)
@@ -89,11 +111,26 @@ fn shown_by(bug: Bug) -> &'static [&'static str] {
     }
 }
 
+/// The same in the federation tier.
+fn story_of(bug: Bug) -> Story {
+    match bug {
+        Bug::PartnersNotNamed => Story::LateJoin,
+        Bug::AnyLoanMayEndIt => Story::WrongWord,
+        Bug::UnknownIsBack | Bug::RightByOffice | Bug::RightByAnswer | Bug::DeposedAnswers => Story::Cuts,
+        _ => Story::Restores,
+    }
+}
+
 /// Runs seeds from `first` with this bug until a check fails by a name that the bug breaks.
 pub fn hunt(bug: Bug, first: u64, seeds: u64) -> Caught {
     planted::choose(Some(bug));
     let only: Vec<String> = shown_by(bug).iter().map(|kind| (*kind).to_owned()).collect();
     let caught = hunt_by(bug, first, seeds, |seed| {
+        if in_federation(bug) {
+            return federation_sim::run(federation_sim::Setup::telling(story_of(bug), seed), false)
+                .failure
+                .map(|failure| failure.invariant);
+        }
         let setup = Setup::of(seed, None);
         let faults = super::faults_of(&setup, &only);
         super::run_for(&setup, &faults, breaks(bug)).failure.map(|failure| failure.invariant)

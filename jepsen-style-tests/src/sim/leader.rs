@@ -502,7 +502,7 @@ impl World {
         for (node, id) in &leadership.links {
             let (node, keeper) = (NodeId(*node), &leadership.keeper);
             let Some((affected, conn)) = affected(node).zip(leadership.conns.get_mut(id)) else { continue };
-            conn.offered.follow(&replica.state, node, affected, |token| keeper.is_ending(token, node));
+            conn.offered.follow(&replica.state, node, affected, |token| keeper.withholds(&replica.state, token, node));
             if let Some(what) = conn.offered.take(true) {
                 news.push((*id, conn.mirror.whole(what).expect("no change is left out")));
             }

@@ -88,7 +88,7 @@ fn watch(mut world: World) -> Report {
 }
 
 /// The state machine's own checks end a run by a panic that names the invariant.
-fn failure_of(panic: &(dyn std::any::Any + Send), at_ms: u64) -> Failure {
+pub(crate) fn failure_of(panic: &(dyn std::any::Any + Send), at_ms: u64) -> Failure {
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default();
     match text.split_once(" is broken: ") {

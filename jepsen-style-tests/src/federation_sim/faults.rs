@@ -1,0 +1,250 @@
+//! What users, operators and the world do to the clusters.
+
+use statemachine::federation::Federate;
+use statemachine::loans::Ledger;
+use statemachine::record::Abroad;
+use statemachine::{Command, JobId};
+
+use super::Story;
+use super::site::{id_of, name_of};
+use super::world::{BUSY_MS, Message, TICK_MS, Word, World};
+
+/// In [`Story::LateJoin`] the first cluster is copied, then the last one joins it, then it is restored.
+const COPY_MS: u64 = 40_000;
+const JOIN_MS: u64 = 45_000;
+const RESTORE_MS: u64 = 110_000;
+
+impl World {
+    /// How long a process runs, and its exit code.
+    pub fn course(&mut self) -> (u64, i32) {
+        match self.setup.story {
+            Story::Herd => (self.rng.range(60_000, 200_000), 0),
+            _ if self.now_ms < BUSY_MS && self.rng.chance(300) => (self.rng.range(40_000, 150_000), 0),
+            _ => (self.rng.range(1_000, 15_000), i32::from(self.rng.chance(450))),
+        }
+    }
+
+    /// About once in so many seconds.
+    fn every(&mut self, seconds: u64) -> bool {
+        self.rng.below(seconds * 1_000 / TICK_MS) == 0
+    }
+
+    fn any_site(&mut self) -> usize {
+        self.rng.below(self.sites.len() as u64) as usize
+    }
+
+    pub fn strike(&mut self) {
+        if self.setup.story == Story::Herd {
+            if self.now_ms == 10_000 {
+                (0..self.sites.len() - 1).for_each(|at| self.submit(at, Some(Abroad::default()), 9, 60_000));
+            }
+            return;
+        }
+        if self.now_ms.is_multiple_of(20_000) {
+            (0..self.sites.len()).for_each(|at| self.clean_up(at));
+        }
+        if self.now_ms < 5_000 || self.now_ms >= BUSY_MS {
+            return;
+        }
+        let at = self.any_site();
+        if self.sites[at].leads(self.now_ms) {
+            self.use_it(at);
+            self.cut(at);
+            self.tell_story(at);
+        }
+        if self.every(2) {
+            self.repeat(1, None);
+        }
+    }
+
+    fn use_it(&mut self, at: usize) {
+        let submits = self.setup.story != Story::LateJoin || at == 0;
+        let is_early = self.now_ms < 40_000;
+        if submits && self.every(if is_early { 1 } else { 12 }) {
+            let other = name_of((at + self.rng.range(1, 2) as usize) % 3);
+            let clusters = self.rng.chance(400).then_some(other).into_iter().collect();
+            let abroad = Abroad { clusters, return_after_ms: self.rng.pick(&[0, 0, 30_000]), ..Abroad::default() };
+            let (tasks, lease_ms) = (self.rng.pick(&[1, 1, 1, 1, 1, 4, 5]), self.rng.pick(&[10_000, 30_000]));
+            let abroad = self.rng.chance(900).then_some(abroad);
+            self.submit(at, abroad, tasks, lease_ms);
+        }
+        let state = &self.sites[at].state;
+        let is_open = state.jobs.iter().any(|(_, job)| job.value.holds.partners && job.value.ended.is_none());
+        if self.every(if is_open { 1 } else { 8 }) {
+            let jobs = self.live_jobs(at);
+            let Some(job) = jobs.get(self.rng.below(jobs.len() as u64) as usize).copied() else { return };
+            let wishes =
+                [Command::Cancel { job }, Command::Cancel { job }, Command::Requeue { job }, Command::Hold { job }];
+            let wish = wishes[self.rng.below(4) as usize].clone();
+            self.commit(at, wish);
+        }
+    }
+
+    fn is_stormy(&self) -> bool {
+        self.setup.story != Story::Herd && self.now_ms < BUSY_MS
+    }
+
+    /// At times a user calls a job back while its offer is on a slow way. Returns how much longer the message takes.
+    pub fn overtake(&mut self, message: &Message) -> u64 {
+        let Word::Ledger(Ledger { offers, .. }, _) = &message.word else { return 0 };
+        let may = self.is_stormy() && self.sites[message.from].leads(self.now_ms);
+        let Some(offer) = offers.first().filter(|_| may && self.rng.chance(60)) else { return 0 };
+        self.commit(message.from, Command::Requeue { job: offer.origin.job });
+        self.rng.range(1_500, 6_000)
+    }
+
+    /// At times an offer is the last thing that a partner hears for a while, so that no later ledger corrects it.
+    pub fn fall_silent(&mut self, from: usize, to: usize, ledger: &Ledger) {
+        if self.is_stormy() && !ledger.offers.is_empty() && self.rng.chance(200) {
+            self.cut_until_ms[from][to] = self.cut_until_ms[from][to].max(self.now_ms + 4_000);
+        }
+    }
+
+    fn live_jobs(&self, at: usize) -> Vec<JobId> {
+        self.sites[at].state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).map(|(id, _)| *id).collect()
+    }
+
+    fn cut(&mut self, at: usize) {
+        let (now_ms, other) = (self.now_ms, self.any_site());
+        if self.every(25) {
+            let until_ms = now_ms + self.rng.pick(&[3_000, 10_000, 45_000]);
+            self.cut_until_ms[at][other] = until_ms;
+            if self.rng.chance(600) {
+                self.cut_until_ms[other][at] = until_ms;
+            }
+        }
+        if self.every(90) {
+            self.slow_until_ms = now_ms + 15_000;
+        }
+        if self.every(20) {
+            let nth = self.rng.below(3) as usize;
+            self.sites[at].machines[nth].cut_until_ms = now_ms + self.rng.range(3_000, 40_000);
+        }
+        if self.every(20) {
+            self.say(format_args!("c{at} gets another leader"));
+            let site = &mut self.sites[at];
+            let former = site.elect(now_ms + self.rng.range(0, 2_000));
+            site.deposed = None;
+            // The former leader is cut off with the partners.
+            if self.rng.chance(200) {
+                site.deposed = Some((former, site.state.clone(), now_ms + 50_000));
+                self.cut_until_ms[at].fill(now_ms + 50_000);
+            }
+        }
+    }
+
+    /// Old messages come again, to this cluster or to any.
+    fn repeat(&mut self, times: usize, to: Option<usize>) {
+        let old: Vec<usize> = (0..self.sent.len()).filter(|at| to.is_none_or(|to| self.sent[*at].to == to)).collect();
+        for _ in 0..times.min(old.len()) {
+            let back = self.rng.pick(&[8, 40, old.len()]).min(old.len());
+            let message = self.sent[old[old.len() - 1 - self.rng.below(back as u64) as usize]].clone();
+            self.flying.push((self.now_ms + self.rng.range(0, 3_000), message));
+        }
+    }
+
+    fn tell_story(&mut self, at: usize) {
+        let story = self.setup.story;
+        match story {
+            Story::Restores | Story::Death => {
+                if self.every(if self.sites[at].copy.is_some() { 40 } else { 10 }) {
+                    self.sites[at].copy = Some(self.sites[at].state.clone());
+                }
+                if self.every(40) {
+                    self.restore(at);
+                }
+                let is_first = self.sites.iter().all(|site| !site.is_dead);
+                if self.setup.story == Story::Death && is_first && self.every(90) {
+                    self.say(format_args!("c{at} is gone for ever"));
+                    (self.sites[at].is_dead, self.sites[at].deposed) = (true, None);
+                    self.sites[at].machines.clear();
+                    self.audit.succeeded.retain(|_, there| *there != at);
+                }
+            }
+            Story::WrongWord if self.every(30) => {
+                let other = (at + self.rng.range(1, 2) as usize) % 3;
+                let lent = self.sites[at].state.loans_to(id_of(other)).map(|(id, ..)| (at, id));
+                self.audit.doubtful.extend(lent);
+                self.write_off(at, other);
+            }
+            Story::LateJoin => self.join_late(),
+            Story::Cuts | Story::WrongWord | Story::Herd => {}
+        }
+    }
+
+    fn join_late(&mut self) {
+        let (now_ms, first) = (self.now_ms, &self.sites[0]);
+        let is_joined = self.sites[2].state.partners.contains(&name_of(0));
+        if !first.leads(now_ms) || !self.sites[2].leads(now_ms) || self.audit.restored.contains(&0) {
+            return;
+        }
+        // A partner that no other one has heard of is outside the promise.
+        let is_known =
+            self.sites[1].state.partners.get(&name_of(0)).is_some_and(|it| it.partners.contains(&name_of(2)));
+        let hosts = self.sites[2].state.partners.get(&name_of(0)).is_some_and(|it| it.hosting.is_some());
+        match first.copy {
+            None if now_ms >= COPY_MS => self.sites[0].copy = Some(first.state.clone()),
+            Some(_) if now_ms >= JOIN_MS && !is_joined => self.join(0, 2),
+            Some(_) if is_known && !hosts => self.host(2, 0),
+            Some(_) if is_known && now_ms >= RESTORE_MS => self.restore(0),
+            _ => {}
+        }
+    }
+
+    fn restore(&mut self, at: usize) {
+        if !self.sites[at].restore(self.now_ms) {
+            return;
+        }
+        self.say(format_args!("c{at} is restored"));
+        self.audit.restored.insert(at);
+        self.audit.succeeded.retain(|_, there| *there != at);
+        let state = &self.sites[at].state;
+        let has_ended = |id: &JobId| state.jobs.get(id).is_some_and(|job| job.value.ended.is_some());
+        self.audit.results.retain(|(home, id), _| *home != at || has_ended(id));
+        for machine in &mut self.sites[at].machines {
+            machine.cut_until_ms = self.now_ms + self.rng.pick(&[0, 0, 20_000]);
+        }
+        let other = self.any_site();
+        self.cut_until_ms[at][other] = self.now_ms + self.rng.pick(&[0, 5_000, 20_000]);
+        self.repeat(12, Some(at));
+    }
+
+    fn write_off(&mut self, at: usize, other: usize) {
+        self.audit.count("a cluster was written off", 1);
+        self.audit.succeeded.retain(|(home, _), there| (*home, *there) != (at, other));
+        self.commit(at, Federate::WriteOff { name: name_of(other) }.into());
+    }
+
+    /// What an operator does who looks from time to time, and is right.
+    fn clean_up(&mut self, at: usize) {
+        if !self.sites[at].leads(self.now_ms) {
+            return;
+        }
+        for other in 0..self.sites.len() {
+            let (state, name) = (&self.sites[at].state, name_of(other));
+            let is_unknown = state.meta.federation.asking.contains(&name) && !state.partners.contains(&name);
+            let has_guests =
+                self.sites[other].state.guests.iter().any(|(key, it)| key.home == id_of(at) && it.last.is_none());
+            if is_unknown && has_guests {
+                // The other cluster's admin ends them first.
+                if self.sites[other].leads(self.now_ms) {
+                    self.write_off(other, at);
+                }
+            } else if is_unknown || self.sites[other].is_dead && state.has_dealings(&name) {
+                self.write_off(at, other);
+            }
+        }
+        let is_dead = |name: &String| self.sites.iter().any(|site| site.name == *name && site.is_dead);
+        let state = &self.sites[at].state;
+        let mut commands = Vec::new();
+        for job in self.live_jobs(at) {
+            let Some(record) = state.jobs.get(&job).map(|job| &job.value) else { continue };
+            if record.spec.abroad().is_some_and(|abroad| abroad.clusters.iter().any(is_dead)) {
+                commands.push(Command::Cancel { job });
+            } else if record.holds.user || record.holds.launch {
+                commands.push(Command::Release { job });
+            }
+        }
+        commands.into_iter().for_each(|command| drop(self.commit(at, command)));
+    }
+}

@@ -1,0 +1,179 @@
+//! A machine with one GPU, as its agent and shims behave: a process starts on an acknowledgement, and is dead at its lease's end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proto::v1;
+use raft_node::leader::desired::desired;
+use raft_node::leader::keeper::Answer;
+use statemachine::command::*;
+use statemachine::record::{Class, Exit, ExitCause, GpuHealth, KillStrength, PciClass};
+use statemachine::{GpuUuid, JobId, NodeId, Outcome, Reply, Token};
+
+use super::audit::Key;
+use super::world::World;
+
+pub struct Process {
+    pub key: Key,
+    pub fence: u64,
+    job: JobId,
+    deadline_ms: u64,
+    ends_ms: u64,
+    code: i32,
+}
+
+#[derive(Default)]
+pub struct Machine {
+    number: u8,
+    known_as: Option<(NodeId, u64)>,
+    pub cut_until_ms: u64,
+    pub processes: BTreeMap<Token, Process>,
+    /// Not reported yet.
+    exits: BTreeMap<Token, RankExit>,
+    /// The fence file: no token starts twice.
+    begun: BTreeSet<Token>,
+}
+
+impl Machine {
+    pub fn new(number: usize) -> Self {
+        Self { number: number as u8, ..Self::default() }
+    }
+
+    fn gpu(&self) -> GpuUuid {
+        GpuUuid([self.number + 1; 16])
+    }
+
+    fn end(&mut self, token: Token, exit: Exit, cause: ExitCause) {
+        self.processes.remove(&token);
+        self.exits.insert(token, RankExit { rank: 0, exit, cause, ended_ms: 0 });
+    }
+
+    fn registration(&mut self, after_epoch: impl Fn(&str) -> u64) -> RegisterNode {
+        let (name, uuid) = (format!("n{}", self.number), self.gpu());
+        let running = |(token, process): (&Token, &Process)| RunningPart {
+            token: *token,
+            job: process.job,
+            gpus: vec![uuid],
+            started: true,
+            devices: Default::default(),
+        };
+        let exits = std::mem::take(&mut self.exits);
+        let is_dead = |token: &Token| !self.processes.contains_key(token) && !exits.contains_key(token);
+        let dead = self.begun.iter().copied().filter(is_dead).collect();
+        let finished = |(token, exit)| FinishedPart { token, exits: vec![exit], consumed: Default::default() };
+        RegisterNode {
+            after_epoch: after_epoch(&name),
+            address: name.clone(),
+            host: name.clone(),
+            name,
+            machine_id: uuid.0,
+            boot_id: [1; 16],
+            version: String::new(),
+            class: Class { gpus: 1, nvlinks: vec![0], pci: vec![PciClass::Sys], numa: vec![0], ..Class::default() },
+            cores_by_numa: vec![8],
+            mem_mib: 65_536,
+            gpus: vec![GpuFacts {
+                uuid,
+                gpu_type: "h100".into(),
+                mem_mib: 81_559,
+                numa: 0,
+                health: GpuHealth::Ok,
+                reason: String::new(),
+            }],
+            simulated: true,
+            kill: KillStrength::PidNamespace,
+            labels: BTreeMap::new(),
+            max_token: self.begun.last().copied().unwrap_or_default(),
+            fence_new: false,
+            running: self.processes.iter().map(running).collect(),
+            finished: exits.into_iter().map(finished).collect(),
+            dead,
+            key: Default::default(),
+            has_join_token: false,
+            enforced: Default::default(),
+            devices: Default::default(),
+            linked: Default::default(),
+        }
+    }
+}
+
+const KILLED: Exit = Exit { code: 0, signal: 9 };
+
+impl World {
+    /// Processes end by themselves, or at their deadlines.
+    pub fn run_processes(&mut self, at: usize) {
+        for machine in &mut self.sites[at].machines {
+            let is_due = |process: &Process| process.ends_ms.min(process.deadline_ms) <= self.now_ms;
+            let due: Vec<Token> =
+                machine.processes.iter().filter(|(_, it)| is_due(it)).map(|(token, _)| *token).collect();
+            for token in due {
+                let process = &machine.processes[&token];
+                if process.ends_ms > process.deadline_ms {
+                    machine.end(token, KILLED, ExitCause::LeaseEnd);
+                    continue;
+                }
+                self.audit.done.extend((process.code == 0).then_some((process.key, process.fence)));
+                machine.end(token, Exit { code: process.code, signal: 0 }, ExitCause::Own);
+            }
+        }
+    }
+
+    /// One heartbeat with its acknowledgement, as `leader::beats` answers it, and all that follows on the machine.
+    pub fn beat(&mut self, at: usize, nth: usize) {
+        let (now_ms, site) = (self.now_ms, &mut self.sites[at]);
+        let own_ms = site.leader.own_ms(now_ms);
+        let keeper = &mut site.leader.keeper;
+        let answer = site.machines[nth].known_as.map(|(node, epoch)| {
+            keeper.hear(&site.state, node, epoch, own_ms);
+            keeper.rights.review(&site.state, own_ms);
+            (node, keeper.answer(&site.state, node, epoch))
+        });
+        let Some((node, Answer::Extend(tokens))) = answer else { return self.register(at, nth) };
+        let set = desired(&site.state, node, |token| keeper.withholds(&site.state, token, node)).unwrap_or_default();
+        let machine = &mut site.machines[nth];
+        let is_desired = |token: &Token| set.leases.iter().any(|lease| lease.token == token.0 && lease.stop.is_empty());
+        let stopped: Vec<Token> = machine.processes.keys().copied().filter(|token| !is_desired(token)).collect();
+        stopped.into_iter().for_each(|token| machine.end(token, KILLED, ExitCause::Stopped));
+        let exits = std::mem::take(&mut machine.exits).into_iter();
+        let mut reports: BTreeMap<Token, PartReport> =
+            exits.map(|(token, exit)| (token, PartReport::Exited { exits: vec![exit], released: true })).collect();
+        for lease in &set.leases {
+            let (token, machine) = (Token(lease.token), &mut self.sites[at].machines[nth]);
+            match machine.processes.get_mut(&token) {
+                Some(process) if tokens.contains(&token) => process.deadline_ms = now_ms + lease.ttl_ms,
+                Some(_) => {}
+                None if lease.stop.is_empty() && machine.begun.insert(token) => {
+                    self.start(at, nth, lease);
+                    reports.insert(token, PartReport::Started { port: 1 });
+                }
+                None => _ = reports.entry(token).or_insert(PartReport::Released),
+            }
+        }
+        let item = |(token, what)| ReportItem { token, what, began_ms: 0, consumed: Default::default() };
+        let items: Vec<ReportItem> = reports.into_iter().map(item).collect();
+        if !items.is_empty() {
+            self.commit(at, Command::Report(Report { node, epoch: set.epoch, items }));
+        }
+    }
+
+    fn register(&mut self, at: usize, nth: usize) {
+        let site = &mut self.sites[at];
+        let register = site.machines[nth].registration(|name| site.state.node_epoch(name));
+        match self.commit(at, Command::RegisterNode(Box::new(register))) {
+            Outcome::Done(Reply::Registered { node, epoch }) => {
+                self.sites[at].machines[nth].known_as = Some((node, epoch))
+            }
+            other => self.audit.violate("agents_speak", format!("a registration was answered with {other:?}")),
+        }
+    }
+
+    fn start(&mut self, at: usize, nth: usize, lease: &v1::DesiredLease) {
+        let job = JobId(lease.job_id);
+        let key = self.key_of(at, job);
+        let fence = if lease.fencing_token == 0 { lease.token } else { lease.fencing_token };
+        self.judge_start(at, job, fence);
+        let (run_ms, code) = self.course();
+        let (deadline_ms, ends_ms) = (self.now_ms + lease.ttl_ms, self.now_ms + run_ms);
+        let process = Process { key, fence, job, deadline_ms, ends_ms, code };
+        self.sites[at].machines[nth].processes.insert(Token(lease.token), process);
+    }
+}

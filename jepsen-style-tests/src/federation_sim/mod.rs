@@ -1,0 +1,84 @@
+//! The federation tier of the simulation: several clusters that lend each other jobs, in one thread and in virtual time.
+//!
+//! State machine, planner, keeper, desired sets, the memory of time bounds and the choice of partners are the real code. A
+//! Raft group is one state with a leader that changes; the other tiers have replicas, agents and shims. Any message that was
+//! ever sent may come again at any time, as in `federation_model.py`, which explores the same rules to the last state.
+
+mod audit;
+mod faults;
+mod machine;
+mod site;
+mod world;
+
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use crate::sim::random::Rng;
+use crate::sim::world::Failure;
+use world::World;
+
+/// What strikes in a run, beside cuts, late messages, changes of leaders and users who change their minds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Story {
+    Cuts,
+    /// Any cluster goes on from a copy, again and again.
+    Restores,
+    /// A home's copy lacks a partner that joined later.
+    LateJoin,
+    /// A cluster is gone for ever, and others are restored.
+    Death,
+    /// A person writes off a cluster that lives.
+    WrongWord,
+    /// Nothing at all strikes: all clusters but the last are full, and lend to that one.
+    Herd,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Setup {
+    pub seed: u64,
+    pub story: Story,
+    pub clusters: usize,
+}
+
+impl Setup {
+    pub fn of(seed: u64) -> Self {
+        use Story::*;
+        let story =
+            Rng::new(seed, 1).pick(&[Cuts, Cuts, Restores, Restores, Restores, LateJoin, Death, WrongWord, Herd]);
+        Self::telling(story, seed)
+    }
+
+    pub fn telling(story: Story, seed: u64) -> Self {
+        Self { seed, story, clusters: if story == Story::Herd { 11 } else { 3 } }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    pub failure: Option<Failure>,
+    /// How often each thing happened.
+    pub counts: BTreeMap<&'static str, u64>,
+    pub simulated_ms: u64,
+}
+
+/// What must have happened in a hundred seeds.
+pub const REQUIRED: &[&str] = &[
+    "a guest started",
+    "a result came home",
+    "a job came back",
+    "an offer was declined",
+    "a loan was taken up after a restore",
+    "a loan ended by its time bound",
+    "a guest lapsed",
+    "a cluster was written off",
+    "two attempts ran at once after a wrong word",
+];
+
+/// `loud`: prints each command that is about loans, and each process.
+pub fn run(setup: Setup, loud: bool) -> Report {
+    let mut world = World::new(setup, loud);
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| world.run())) {
+        world.audit.failure = Some(crate::sim::failure_of(&*panic, world.now_ms));
+    }
+    Report { failure: world.audit.failure, counts: world.audit.counts, simulated_ms: world.now_ms }
+}
