@@ -19,6 +19,11 @@ const ENTER: &str = r#"mount --bind "$0/passwd" /etc/passwd && mount --bind "$0/
 
 #[test]
 fn each_job_runs_as_its_user_and_only_that_one_reads_its_output() {
+    with_users("accounts::each_job_runs_as_its_user_and_only_that_one_reads_its_output", within);
+}
+
+/// Runs the test of this name again where alice and bob have accounts; there, this calls `within`.
+pub fn with_users(this: &str, within: fn(&Path)) {
     if let Some(dir) = std::env::var_os(WITHIN) {
         return within(Path::new(&dir));
     }
@@ -34,13 +39,12 @@ fn each_job_runs_as_its_user_and_only_that_one_reads_its_output() {
     accounts("group", |name, uid| format!("{name}:x:{uid}:\nlab-of-{name}:x:{}:{name}\n", uid + 100));
     let mut command = Command::new("unshare");
     command.args(["-m", "sh", "-c", ENTER]).arg(dir.path()).arg(env!("CARGO_BIN_EXE_ares"));
-    let this = "accounts::each_job_runs_as_its_user_and_only_that_one_reads_its_output";
     command.arg(std::env::current_exe().expect("this program")).args(["--exact", this, "--nocapture"]);
     command.env(WITHIN, dir.path());
     match command.status() {
         Ok(status) if status.success() => {}
         Ok(status) if !matches!(status.code(), Some(1 | 77)) => panic!("it failed in the namespace: {status}"),
-        other => skipped(&format!("each_job_runs_as_its_user: needs root and mount namespaces: {other:?}")),
+        other => skipped(&format!("{this}: needs root and mount namespaces: {other:?}")),
     }
 }
 

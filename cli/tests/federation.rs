@@ -1,7 +1,11 @@
 //! Clusters of real processes that become partners, and lend each other jobs.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt;
+
 use serde_json::{Value, json};
 
+use crate::accounts::with_users;
 use crate::cluster::{Cluster, Ran, account};
 
 fn admin(cluster: &Cluster, args: &[&str]) -> Ran {
@@ -113,7 +117,7 @@ fn lend_to(munich: &Cluster, berlin: &Cluster, user: &str) {
 fn a_job_runs_in_a_partner_and_is_followed_at_home() {
     let (munich, berlin) = (Cluster::with_machines(), Cluster::with_machines());
     munich.ares(&["submit", "--cluster", "berlin", "--", "true"]).refused(3, &["--cluster", "no such partner"]);
-    munich.ares(&["submit", "--return-after", "1h", "--", "true"]).refused(2, &["add --anywhere"]);
+    munich.ares(&["submit", "--return-after", "1h", "--", "true"]).refused(2, &["Add --anywhere"]);
     munich.ares(&["submit", "--anywhere", "--nodelist", "gpus", "--", "true"]).refused(2, &["its own cluster alone"]);
     join(&berlin, &invite(&munich, "munich"), "berlin").ok();
 
@@ -142,7 +146,7 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
     munich.ares(&["show", &long]).ok().shows(&["to berlin since", "berlin/gpus: rank 0, GPUs"]);
     let behind = munich.submit(&["--cluster", "berlin", "--gpus", "8"], "true");
     munich.until("it waits in berlin", |munich| munich.json(&["show", &behind])["lent"]["id"].is_u64());
-    munich.ares(&["why", &behind]).ok().shows(&["LENT", "berlin: it is to wait (GPUS_BUSY)"]);
+    munich.ares(&["why", &behind]).ok().shows(&["LENT", "berlin: it waits (GPUS_BUSY)"]);
     munich.ares(&["update", &behind, "--time-limit", "1h"]).refused(5, &["is lent to berlin"]);
     munich.ares(&["clusters", "write-off", "berlin"]).refused(5, &["was heard", "--force"]);
     munich.ares(&["clusters", "leave", "berlin"]).ok().says(&["ends with the last"]);
@@ -193,26 +197,30 @@ fn jobs_leave_a_full_cluster_and_come_back_from_one_that_is_gone() {
 
 #[test]
 fn a_secure_partner_runs_guests_under_its_account_and_passes_their_output_on() {
+    let this = "federation::a_secure_partner_runs_guests_under_its_account_and_passes_their_output_on";
+    match account().as_str() {
+        // No guest runs as root.
+        "root" => with_users(this, |_| guests_run_as("alice")),
+        user => guests_run_as(user),
+    }
+}
+
+fn guests_run_as(user: &str) {
     let secure = || Cluster::founded(&["--bootstrap", "--secure"]);
     let (munich, mut berlin) = (secure(), secure());
+    std::fs::set_permissions(berlin.path(""), Permissions::from_mode(0o755)).expect("it is ours");
     berlin.agent("n1", &[]);
-    let user = account();
-    if user == "root" {
-        // No guest runs as root, and this machine lacks the account.
-        lend_to(&munich, &berlin, "no-such-account");
-        let job = munich.submit(&["--cluster", "berlin"], "true");
-        munich.until("its attempt is refused", |munich| {
-            munich.json(&["show", &job])["attempts"][0]["text"]
-                .as_str()
-                .is_some_and(|it| it.contains("no-such-account"))
-        });
-        munich.ares(&["cancel", &job]).ok();
-        admin(&berlin, &["host", "munich", "--account", "daemon"]).ok();
-    } else {
-        lend_to(&munich, &berlin, &user);
-    }
+    lend_to(&munich, &berlin, "no-such-account");
+    let job = munich.submit(&["--cluster", "berlin"], "true");
+    munich.until("its attempt is refused", |munich| {
+        munich.json(&["show", &job])["attempts"][0]["text"].as_str().is_some_and(|it| it.contains("no-such-account"))
+    });
+    munich.ares(&["cancel", &job]).ok();
+    munich.until_state(&job, "CANCELLED");
+    berlin.ares(&["show", &format!("munich/{job}")]).ok().shows(&["the loan of munich/1 ended after attempt 1"]);
+    admin(&berlin, &["host", "munich", "--account", user]).ok();
     let ran = munich.ares(&["run", "--cluster", "berlin", "-D", "/", "--", "id", "-un"]).ok();
-    assert_eq!(ran.out.trim(), if user == "root" { "daemon" } else { &user });
+    assert_eq!(ran.out.trim(), user);
 
     let job = munich.json(&["show", "last"]);
     let token = job["result"]["token"].as_str().and_then(|token| token.parse().ok()).expect("a token");

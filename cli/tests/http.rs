@@ -222,7 +222,7 @@ fn a_job_is_updated_and_refusals_name_what_was_sent() {
     let document = get(&cluster, "/openapi.json");
     let fields = document["components"]["schemas"]["Submission"]["properties"].as_object().expect("fields");
     // The bounds of these depend on other fields.
-    let is_alone = |name: &str| !["gpus", "gpus_per_rank", "array_limit"].contains(&name);
+    let is_alone = |name: &str| !["gpus", "gpus_per_rank", "array_limit", "return_after_ms"].contains(&name);
     for (name, field) in fields.iter().filter(|(name, field)| field["type"] == "integer" && is_alone(name)) {
         for bound in ["minimum", "maximum"] {
             let mut job = json!({ "command": ["a"], "lease_ttl_ms": 86_400_000, "retry_max_ms": 604_800_000, "retry_initial_ms": 1 });

@@ -21,18 +21,18 @@ pub async fn ask(client: &Client, why: &v1::Why) -> v1::AskElsewhereReply {
 }
 
 pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
-    let (head, verb) = match asked {
-        v1::AskElsewhereReply { is_lent: true, .. } => ("There", "it is to"),
-        v1::AskElsewhereReply { may_leave: true, .. } => ("Elsewhere", "it would"),
-        _ => ("Elsewhere", "such a job, submitted there, would"),
+    let (head, verb, s) = match asked {
+        v1::AskElsewhereReply { is_lent: true, .. } => ("There", "it", "s"),
+        v1::AskElsewhereReply { may_leave: true, .. } => ("Elsewhere", "it would", ""),
+        _ => ("Elsewhere", "such a job, submitted there, would", ""),
     };
     let line = |start: &v1::StartElsewhere| {
         let told = match start.latest_ms {
             _ if !start.trouble.is_empty() => start.trouble.clone(),
             _ if asked.may_leave && !start.no_guests.is_empty() => start.no_guests.clone(),
-            Some(0) => format!("{verb} start now"),
-            Some(ms) => format!("{verb} start by {}", to_come(now_unix_ms.saturating_add_unsigned(ms), now_unix_ms)),
-            None => format!("{verb} wait ({}), and its start can't be told", start.code),
+            Some(0) => format!("{verb} start{s} now"),
+            Some(ms) => format!("{verb} start{s} by {}", to_come(now_unix_ms.saturating_add_unsigned(ms), now_unix_ms)),
+            None => format!("{verb} wait{s} ({}), and its start can't be told", start.code),
         };
         let reason =
             if asked.is_lent && !start.reason.is_empty() { format!("; {}", start.reason) } else { String::new() };

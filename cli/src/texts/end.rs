@@ -104,6 +104,8 @@ fn cancelled(job: &v1::Job, result: &v1::Result) -> Option<String> {
         // Only some of its tasks were cancelled.
         "" if job.array.is_some() => None,
         "" => Some(format!("it was cancelled{when}")),
+        // What a guest's home wants is done in the name of the guests' account.
+        user if user == job.user && !job.home.is_empty() => Some(format!("the loan of {} ended{when}", job.home)),
         user => Some(format!("{user} cancelled it{when}")),
     }
 }

@@ -34,16 +34,20 @@ struct Part {
 fn parts(seconds: f64, seed: u64, night: &Path, soak: bool) -> Vec<Part> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
+    // So many seeds are never reached; they have `run` optimise all of the simulator.
+    let limits = format!("--seeds 100000000 --wall-seconds {} --jobs {cores} --keep-going", (seconds / 6.0) as u64);
     let simulation = |tier: &str| {
-        let (kept, wall) = (night.join(tier), (seconds / 4.0) as u64);
-        // So many seeds are never reached; they have `run` optimise all of the simulator.
-        let limits = format!("--seeds 100000000 --wall-seconds {wall} --jobs {cores} --keep-going");
+        let kept = night.join(tier);
         let mut args = words(&format!("sim --tier {tier} --seed {seed} {limits} --corpus"));
         args.push(kept.display().to_string());
         Part { args, again: format!("sim --tier {tier} --replay {}", kept.display()) }
     };
-    let mut parts =
-        vec![Part { args: words("planted"), again: "planted".to_owned() }, simulation("core"), simulation("raft")];
+    let planted = Part { args: words("planted"), again: "planted".to_owned() };
+    let federation = Part {
+        args: words(&format!("sim --tier federation --seed {seed} {limits}")),
+        again: "sim --tier federation --trace --seed SEED (printed above)".to_owned(),
+    };
+    let mut parts = vec![planted, simulation("core"), simulation("raft"), federation];
     if soak {
         let dir = night.join("soak");
         let mut args = words(&format!("soak --hours {:.3} --seed {seed} --dir", seconds / 7_200.0));

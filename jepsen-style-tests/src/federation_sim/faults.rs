@@ -2,7 +2,7 @@
 
 use statemachine::federation::Federate;
 use statemachine::loans::Ledger;
-use statemachine::record::Abroad;
+use statemachine::record::{Abroad, Job, Loan};
 use statemachine::{Command, JobId};
 
 use super::Story;
@@ -108,7 +108,7 @@ impl World {
         let (now_ms, other) = (self.now_ms, self.any_site());
         if self.every(25) {
             let until_ms = now_ms + self.rng.pick(&[3_000, 10_000, 45_000]);
-            self.cut_until_ms[at][other] = until_ms;
+            self.cut_until_ms[at][other] = until_ms.max(self.cut_until_ms[at][other]);
             if self.rng.chance(600) {
                 self.cut_until_ms[other][at] = until_ms;
             }
@@ -120,15 +120,22 @@ impl World {
             let nth = self.rng.below(3) as usize;
             self.sites[at].machines[nth].cut_until_ms = now_ms + self.rng.range(3_000, 40_000);
         }
-        if self.every(20) {
+        // A former leader could do harm where a time bound can bring a running guest back to home's machines.
+        let may_return = |(_, job, loan): (_, &Job, &Loan)| {
+            loan.live.is_some() && job.spec.abroad().is_some_and(|it| it.return_after_ms > 0 && it.clusters.is_empty())
+        };
+        let is_delicate =
+            self.setup.story == Story::Cuts && self.sites[at].state.loans_to(id_of(other)).any(may_return);
+        let is_deposed = self.sites[at].deposed.as_ref().is_some_and(|(.., until_ms)| now_ms < *until_ms);
+        if !is_deposed && self.every(if is_delicate { 4 } else { 20 }) {
             self.say(format_args!("c{at} gets another leader"));
             let site = &mut self.sites[at];
             let former = site.elect(now_ms + self.rng.range(0, 2_000));
             site.deposed = None;
             // The former leader is cut off with the partners.
-            if self.rng.chance(200) {
-                site.deposed = Some((former, site.state.clone(), now_ms + 50_000));
-                self.cut_until_ms[at].fill(now_ms + 50_000);
+            if self.rng.chance(if is_delicate { 500 } else { 100 }) {
+                site.deposed = Some((former, site.state.clone(), now_ms + 60_000));
+                self.cut_until_ms[at].fill(now_ms + 60_000);
             }
         }
     }

@@ -48,9 +48,8 @@ pub fn breaks(bug: Bug) -> &'static [&'static str] {
         | Bug::AnyLoanAdopted
         | Bug::OldHomeHeard
         | Bug::AnswersToAnyLife => &["one_attempt_alive", "token_grows", "nothing_after_result", "success_is_kept"],
-        Bug::StartWhileAway | Bug::NoSpan | Bug::RightByOffice | Bug::RightByAnswer | Bug::DeposedAnswers => {
-            &["one_attempt_alive"]
-        }
+        Bug::StartWhileAway | Bug::NoSpan => &["one_attempt_alive"],
+        Bug::RightByOffice | Bug::RightByAnswer | Bug::DeposedAnswers => &["one_attempt_alive", "nothing_after_result"],
         Bug::ResultForgottenEarly => &["success_is_kept"],
         Bug::TokensOfThePartner => &["token_grows", "result_once"],
         Bug::TokensGoOn => &["token_grows", "one_attempt_alive"],
