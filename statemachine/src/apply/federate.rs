@@ -105,6 +105,9 @@ fn advertise(
 fn set_hosting(state: &mut State, name: &String, hosting: Option<&Hosting>) -> Result<(), Rejection> {
     id_of(state, name)?;
     if let Some(Hosting { account, tenant }) = hosting {
+        if state.partners.get(name).is_some_and(|partner| partner.is_leaving) {
+            return refuse(Code::Conflict, format!("the partnership with {name} is ending: join it anew after that"));
+        }
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-@".contains(c);
         if !(1..=64).contains(&account.len()) || !account.chars().all(is_plain) || account == "root" {
             let what = "must be 1 to 64 of letters, digits and . _ - @, and not root";

@@ -25,7 +25,9 @@ pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intak
     }
     state.partners.update(name, |home| {
         home.refused = home.refused.max(intake.refuses);
-        intake.partners.iter().for_each(|partners| home.partners.clone_from(partners));
+        if let Some(told) = intake.partners.clone() {
+            (home.partners, home.partners_upto) = told;
+        }
     });
     for (loan, wish) in &intake.wishes {
         let_go(state, ctx, (home, *loan), *wish, &format!("{name} called it back"));

@@ -1,9 +1,12 @@
 //! What a ledger changes in a partner, and what the partner answers.
 
+use std::collections::BTreeSet;
+
 use planted::{Bug, planted};
 
 use super::{Holdings, Intake, Ledger, Open, Statement};
 use crate::apply::restore;
+use crate::federation::PARTNERS;
 use crate::id::*;
 use crate::record::*;
 use crate::state::State;
@@ -53,7 +56,9 @@ impl State {
         let refuses = unwanted.map(|open| open.loan).max().filter(|_| !planted(Bug::UnknownIsBack));
         let mut intake = Intake {
             life: ledger.life,
-            partners: (!ledger.is_asking && ledger.partners != home.partners).then(|| ledger.partners.clone()),
+            partners: partners_after(home, ledger)
+                .filter(|names| *names != home.partners)
+                .map(|names| (names, ledger.upto)),
             offers: ledger.offers.iter().filter(|offer| is_new(offer.origin.loan)).cloned().collect(),
             refuses: refuses.unwrap_or_default(),
             ..Intake::default()
@@ -189,4 +194,13 @@ fn size_of_news(news: &News) -> usize {
     let tried: usize = news.tried.iter().map(|tried| 128 + tried.text.len() + machines(tried)).sum();
     let why = news.end.as_ref().map_or(0, |end| end.why.len());
     128 + tried + why + news.checkpoint.as_ref().map_or(0, |(path, ..)| path.len())
+}
+
+/// Home's partners by this ledger; `None` if it is older than what is known. Two ledgers with the same newest token have no
+/// order, so the names of both count.
+fn partners_after(home: &Partner, ledger: &Ledger) -> Option<Vec<String>> {
+    let known = home.partners.iter().filter(|_| ledger.upto == home.partners_upto);
+    let names: BTreeSet<&String> = known.chain(&ledger.partners).collect();
+    (!ledger.is_asking && ledger.upto >= home.partners_upto)
+        .then(|| names.into_iter().take(2 * PARTNERS).cloned().collect())
 }

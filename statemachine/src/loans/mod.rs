@@ -80,8 +80,8 @@ pub struct Offer {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intake {
     pub life: Token,
-    /// `None` = as before.
-    pub partners: Option<Vec<String>>,
+    /// With the ledger's `upto`; `None` = as before.
+    pub partners: Option<(Vec<String>, Token)>,
     pub offers: Vec<Offer>,
     /// Loans up to this one that have no guest will never have one.
     pub refuses: Token,

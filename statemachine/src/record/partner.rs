@@ -54,12 +54,14 @@ pub struct Partner {
     pub refused: Token,
     /// The names of its own partners, kept for the case that it is restored.
     pub partners: Vec<String>,
+    /// Its newest token when it told them: an older ledger, which may lack a name, changes nothing.
+    pub partners_upto: Token,
 }
 
 impl Partner {
     pub fn new(cluster: [u8; 16], key: PairKey, given: Vec<String>, place: Whereabouts) -> Self {
-        let (life, refused, partners) = Default::default();
-        Self { cluster, key, given, place, hosting: None, is_leaving: false, life, refused, partners }
+        let (life, refused, partners, partners_upto) = Default::default();
+        Self { cluster, key, given, place, hosting: None, is_leaving: false, life, refused, partners, partners_upto }
     }
 
     /// How a new job of the partner with this name would run here, or what that partner is told.

@@ -233,3 +233,22 @@ fn a_job_that_may_leave_names_nothing_of_one_cluster_alone() {
     assert_eq!(code(|_, abroad| abroad.return_after_ms = 29_999), Some(Code::InvalidSpec));
     assert_eq!(code(|job, _| job.body.terminal = true), Some(Code::InvalidSpec));
 }
+
+#[test]
+fn a_late_ledger_makes_no_partner_forget_a_cluster_that_home_has_joined() {
+    let mut pair = Pair::new();
+    let known = |pair: &Pair| pair.there.state.partners.get(&"munich".to_owned()).expect("munich").partners.join(" ");
+    let oldest = pair.ledger();
+    pair.running(anywhere());
+    let before = pair.ledger();
+    let place = Whereabouts { addresses: vec!["t:1".into()], ca: String::new() };
+    let partner = Partner::new([3; 16], PairKey([0; 16]), Vec::new(), place);
+    pair.home.run(Federate::Join { name: "tokyo".into(), partner }.into());
+    for ledger in [pair.ledger(), before, oldest] {
+        pair.deliver(&ledger);
+        assert_eq!(known(&pair), "berlin tokyo");
+    }
+    pair.home.run(Federate::Leave { name: "tokyo".into() }.into());
+    pair.running(anywhere());
+    assert_eq!(known(&pair), "berlin");
+}

@@ -9,7 +9,7 @@ fn partner() -> Partner {
     let hosting = Some(Hosting { account: "guest".into(), tenant: "guests".into() });
     let (life, refused, partners) = (Token(1 << 40), Token(300), vec!["tokyo".into()]);
     let new = Partner::new([2; 16], PairKey([3; 16]), vec!["berlin:7401".into()], place);
-    Partner { hosting, is_leaving: true, life, refused, partners, ..new }
+    Partner { hosting, is_leaving: true, life, refused, partners, partners_upto: Token(400), ..new }
 }
 
 pub(super) fn records(golden: &mut Golden) {
@@ -116,7 +116,7 @@ pub(super) fn loans() -> Vec<Cmd> {
     let (checkpoint, declined) = (Some(("s3://runs/7".into(), 600)), Some("why".into()));
     let intake = Intake {
         life: Token(1),
-        partners: Some(vec![name()]),
+        partners: Some((vec![name()], Token(400))),
         offers: vec![Offer { origin: origin(), to_life: Token(2), within_ms: Some(300), submit, checkpoint, declined }],
         refuses: Token(400),
         wishes: [Wish::Keep, Wish::Return, Wish::Requeue, Wish::Cancel].map(|wish| (Token(5), wish)).into(),
