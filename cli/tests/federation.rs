@@ -118,6 +118,7 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
     let (munich, berlin) = (Cluster::with_machines(), Cluster::with_machines());
     munich.ares(&["submit", "--cluster", "berlin", "--", "true"]).refused(3, &["--cluster", "no such partner"]);
     munich.ares(&["submit", "--return-after", "1h", "--", "true"]).refused(2, &["Add --anywhere"]);
+    munich.ares(&["submit", "--anywhere", "--return-after", "5s", "--", "true"]).refused(2, &["30s or more"]);
     munich.ares(&["submit", "--anywhere", "--nodelist", "gpus", "--", "true"]).refused(2, &["its own cluster alone"]);
     join(&berlin, &invite(&munich, "munich"), "berlin").ok();
 
@@ -138,18 +139,30 @@ fn a_job_runs_in_a_partner_and_is_followed_at_home() {
     assert_eq!((&guest["user"], &guest["tenant"]), (&json!("guest"), &json!("guests")));
 
     munich.ares(&["run", "--cluster", "berlin", "--", "sh", "-c", "echo there; exit 3"]).code(3).shows(&["there"]);
+    let again = ["run", "--cluster", "berlin", "--retries", "2", "--", "sh", "-c", "echo try $ARES_ATTEMPT; exit 1"];
+    assert_eq!(munich.ares(&again).code(1).out, "try 1\ntry 2\ntry 3\n");
+    for (options, why) in [
+        (["--region", "europe", "--gpus", "1"], "berlin: it is not in region europe"),
+        (["--cluster", "berlin", "--gpus", "64"], "berlin: it has 8 such GPUs, the job needs 64"),
+    ] {
+        let waits = munich.ares(&[&["submit"], &options[..], &["--", "true"]].concat()).ok().says(&["WARNING", why]);
+        munich.ares(&["cancel", waits.out.trim()]).ok();
+    }
+    berlin.ares(&["clusters", "set", "--price", "v10=1"]).ok().says(&["type v100 have no price"]);
     let array = munich.submit(&["--cluster", "berlin", "--array", "3-5"], "echo task $ARES_TASK_INDEX");
     munich.ares(&["logs", "-f", &array]).ok().shows(&["task 3", "task 4", "task 5"]);
 
     let long = munich.submit(&["--cluster", "berlin", "--gpus", "8"], "sleep 600");
     munich.until_state(&long, "RUNNING");
     munich.ares(&["show", &long]).ok().shows(&["to berlin since", "berlin/gpus: rank 0, GPUs"]);
+    munich.ares(&["exec", &long, "--", "true"]).refused(5, &["is lent to berlin"]);
     let behind = munich.submit(&["--cluster", "berlin", "--gpus", "8"], "true");
     munich.until("it waits in berlin", |munich| munich.json(&["show", &behind])["lent"]["id"].is_u64());
     munich.ares(&["why", &behind]).ok().shows(&["LENT", "berlin: it waits (GPUS_BUSY)"]);
     munich.ares(&["update", &behind, "--time-limit", "1h"]).refused(5, &["is lent to berlin"]);
-    munich.ares(&["clusters", "write-off", "berlin"]).refused(5, &["was heard", "--force"]);
+    admin(&munich, &["write-off", "berlin"]).refused(5, &["was heard", "--force"]);
     munich.ares(&["clusters", "leave", "berlin"]).ok().says(&["ends with the last"]);
+    admin(&munich, &["host", "berlin", "--account", "guest"]).refused(5, &["is ending"]);
     munich.ares(&["cancel", &long]).ok();
     munich.until_state(&long, "CANCELLED");
     munich.until_state(&behind, "SUCCEEDED");
@@ -182,7 +195,8 @@ fn jobs_leave_a_full_cluster_and_come_back_from_one_that_is_gone() {
 
     berlin.kill_replica(0);
     munich.ares(&["cancel", &fits]).ok();
-    munich.ares(&["clusters", "write-off", "berlin", "--force"]).ok().says(&[&format!("Back from it: job {away}")]);
+    munich.ares(&["clusters", "write-off", "berlin", "--force"]).says(&["join token"]);
+    admin(&munich, &["write-off", "berlin", "--force"]).ok().says(&[&format!("Back from it: job {away}")]);
     munich.until("it runs at home", |munich| munich.json(&["show", &away])["placement"][0]["node"] == "gpus");
     let token = |job: &Value| job["token"].as_str().and_then(|token| token.parse::<u64>().ok());
     assert!(token(&munich.json(&["show", &away])) > token(&lent), "the older attempt is fenced");

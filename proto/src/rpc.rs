@@ -156,8 +156,8 @@ impl Rpc {
             | Rpc::ReservationsDeleteReservation => (Operator, Nothing),
 
             Rpc::ClusterRemoveReplica | Rpc::PeopleSetPerson => (Admin, Nothing),
-            Rpc::ClustersSetCluster | Rpc::ClustersLeaveCluster | Rpc::ClustersWriteOffCluster => (Admin, Nothing),
-            Rpc::ClustersInviteCluster | Rpc::ClustersJoinCluster | Rpc::ClustersHostCluster => (Admin, Token),
+            Rpc::ClustersSetCluster | Rpc::ClustersLeaveCluster => (Admin, Nothing),
+            Rpc::ClustersInviteCluster | Rpc::ClustersJoinCluster | Rpc::ClustersHostCluster | Rpc::ClustersWriteOffCluster => (Admin, Token),
             // A snapshot holds the environments of all jobs.
             Rpc::AuditSaveSnapshot => (Admin, Token),
             Rpc::ClusterAddReplica => (Invited, Token),

@@ -81,6 +81,15 @@ pub async fn each_attempt(
                 eprintln!("{waits}");
                 last_reason = job.reason.clone();
             }
+            if which.follow && which.attempt.is_none() && (which.is_own || last_token != 0) {
+                for then in missed(&job, followed, last_token) {
+                    let Some(source) = source(follower, &then, which).await? else { continue };
+                    last_token = source.token;
+                    if !take(&then, source).await? {
+                        return Ok(());
+                    }
+                }
+            }
             let ended = job.result.is_some();
             if let Some(source) = source(follower, &job, which).await?
                 && source.token != last_token
@@ -127,6 +136,25 @@ pub async fn each_attempt(
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+}
+
+/// Home may hear of a partner's attempt only when it is over. For each such one behind this token, among the first `count`:
+/// the job as if it had ended with that attempt.
+fn missed(job: &v1::Job, count: usize, behind: u64) -> Vec<v1::Job> {
+    let is_missed = |at: &usize| {
+        let over = &job.attempts[*at];
+        over.token > behind
+            && over.nodes.iter().any(|node| proto::abroad::is_abroad(node))
+            && could_not_start(over).is_none()
+    };
+    let ended_with = |at: usize| v1::Job {
+        token: 0,
+        parts: Vec::new(),
+        attempts: job.attempts[..=at].to_vec(),
+        result: Some(v1::Result::default()),
+        ..job.clone()
+    };
+    (0..count).filter(is_missed).map(ended_with).collect()
 }
 
 /// Tells that machines pull the image of an attempt, as soon as they do: that can take minutes.

@@ -116,6 +116,10 @@ pub async fn current(follower: &Follower, job_id: u64) -> Result<v1::Job, Failur
 pub async fn running(follower: &Follower, job_id: u64, rank: u32) -> Result<Source, Failure> {
     let job = current(follower, job_id).await?;
     check_rank(&job, rank)?;
+    if let Some(v1::Lent { cluster, .. }) = &job.lent {
+        let what = format!("job {job_id} is lent to {cluster}, where no command of this cluster reaches it");
+        return Err(Failure::new(CONFLICT, what).advise(format!("ares logs -f {job_id} prints what it writes")));
+    }
     let has_begun = job.token != 0 && job.reason_code != PULLING;
     let found = if has_begun { source(follower, &job, Which { rank, ..Default::default() }).await? } else { None };
     found.ok_or_else(|| {

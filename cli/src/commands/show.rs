@@ -66,7 +66,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 }
             }
             more.extend(silence::lines(&client, &job).await);
-            more.extend(elsewhere::silence(&client, &job).await.map(|told| ("Silent", told)));
+            more.extend(elsewhere::doubt(&client, &job).await.map(|told| ("Partner", told)));
             more.extend(again::later(&client, &job).await.map(|later| ("Again as", later)));
             let tasks = again::lines(&client, &job).await;
             let has_tasks = !tasks.is_empty();
@@ -152,7 +152,7 @@ fn print_state(job: &v1::Job, name: &str) {
     }
     line("Reason", &reason(job, jiff::Timestamp::now().as_millisecond()));
     line("Guest", &if job.home.is_empty() { String::new() } else { format!("job {} of a partner", job.home) });
-    if let Some(v1::Lent { cluster, job_id, since_unix_ms }) = &job.lent {
+    if let Some(v1::Lent { cluster, job_id, since_unix_ms, .. }) = &job.lent {
         let there = if *job_id == 0 { String::new() } else { format!(", as its job {job_id}") };
         line("Lent", &format!("to {cluster} since {}{there}", moment(*since_unix_ms)));
     } else if !job.reason.contains(&job.loan_remark) {

@@ -38,7 +38,7 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
             more.extend(
                 job.lent.iter().map(|lent| row("Lent", &format!("to {}, as its job {}", lent.cluster, lent.job_id))),
             );
-            more.extend(elsewhere::silence(&client, &job).await.map(|told| row("Silent", &told)));
+            more.extend(elsewhere::doubt(&client, &job).await.map(|told| row("Partner", &told)));
             more.extend(ended(&job));
         }
         Ok::<_, Failure>((why, asked.starts, more))

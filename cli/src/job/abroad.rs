@@ -7,6 +7,8 @@ use crate::values::{optional_ms, size_mib, spelled_mib};
 use crate::words::spelled;
 
 const CLUSTERS: &str = "Other clusters";
+/// The shortest `--return-after` that a cluster takes.
+const RETURN_AFTER_MS: u64 = 30_000;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct AbroadArgs {
@@ -62,6 +64,10 @@ impl AbroadArgs {
         };
         if self.region.is_some() && abroad.region.is_empty() {
             return Err(Failure::usage("--region is empty").advise("name one, or write --anywhere"));
+        }
+        if (1..RETURN_AFTER_MS).contains(&abroad.return_after_ms) {
+            let what = format!("--return-after {} is too short", self.return_after);
+            return Err(Failure::usage(what).advise(format!("write {} or more", spelled(RETURN_AFTER_MS))));
         }
         let may_leave = self.anywhere || !abroad.clusters.is_empty() || !abroad.region.is_empty();
         if !may_leave && abroad != v1::Abroad::default() {

@@ -49,12 +49,19 @@ pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
     asked.starts.iter().map(line).chain(rule).collect()
 }
 
-/// For a lent job whose partner is not heard: what is shown of it may be out of date.
-pub async fn silence(client: &Client, job: &v1::Job) -> Option<String> {
-    let name = &job.lent.as_ref()?.cluster;
+/// For a lent job whose partner is not heard, or was restored: what is shown of it may be out of date.
+pub async fn doubt(client: &Client, job: &v1::Job) -> Option<String> {
+    let v1::Lent { cluster: name, is_unsure, .. } = job.lent.as_ref()?;
     let listed = tokio::time::timeout(PATIENCE, client.list_clusters(v1::ListClustersRequest {})).await.ok()?.ok()?;
     let is_it = |known: &v1::KnownCluster| known.summary.as_ref().is_some_and(|summary| summary.name == *name);
-    let known = listed.clusters.into_iter().find(is_it).filter(|known| known.state == "SILENT")?;
+    let Some(known) = listed.clusters.into_iter().find(is_it).filter(|known| known.state == "SILENT") else {
+        return is_unsure.then(|| {
+            format!(
+                "{name} was restored from a copy. Unless the job runs on there, it comes back or is cancelled once the longest \
+                 lease of the lent jobs has passed since then, 15 min by default"
+            )
+        });
+    };
     let since = known.heard_ms.map(|ms| format!(" for {}", span(ms as i64))).unwrap_or_default();
     let then = match job.spec.as_ref().and_then(|spec| spec.abroad.as_ref()).map_or(0, |it| it.return_after_ms) {
         0 => format!("If it is gone for ever: ares clusters write-off {name}"),

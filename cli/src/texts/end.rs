@@ -32,7 +32,9 @@ pub fn ending(job: &v1::Job) -> Option<(String, Vec<String>)> {
     let text = text.map(|text| of_script(job, text));
     let why = text.filter(|_| result.outcome != "SUCCEEDED").map(|text| format!(": {text}")).unwrap_or_default();
     let cause = if result.cause.is_empty() { String::new() } else { format!("{}, ", result.cause) };
-    let end = format!("{} ({cause}attempt {}, token {}{exit}){why}", result.outcome, result.attempt, result.token);
+    // A result that no attempt has brought has no token of its own.
+    let token = job.attempts.last().filter(|_| result.token == 0).map_or(result.token, |last| last.token);
+    let end = format!("{} ({cause}attempt {}, token {token}{exit}){why}", result.outcome, result.attempt);
     let mut more = Vec::new();
     if let Some(rank) = failed_rank(job).filter(|_| result.outcome != "SUCCEEDED") {
         more.push(format!("ares logs {} -r {rank} shows all that it wrote{}.", job.id, caveat(job)));

@@ -63,10 +63,12 @@ pub fn of_rank(
     let Some(attached) = body.attached.as_ref().filter(|_| !only_holds(body, rank)) else {
         return Attached::default();
     };
-    let array = if lease.array_job_id == 0 { lease.job_id } else { lease.array_job_id };
+    // A partner's job may write into a directory of its home, where this cluster's id is that of another job.
+    let job = if lease.home_job_id == 0 { lease.job_id } else { lease.home_job_id };
+    let array = if lease.array_job_id == 0 { job } else { lease.array_job_id };
     let value = |letter| {
         Some(match letter {
-            'j' | 'J' => lease.job_id.to_string(),
+            'j' | 'J' => job.to_string(),
             'A' => array.to_string(),
             'a' => lease.task_index.to_string(),
             'N' => flat(node),
@@ -183,6 +185,8 @@ mod tests {
         };
         let full = path("/o/%A_%a/%j-%4t-%N%n-%x-%u-100%%", &lease);
         assert_eq!(full, Some(("/o/17_1/19-0003-n_11-a_b-ann-100%".to_owned(), true)));
+        let guest = v1::DesiredLease { home_job_id: 40, array_job_id: 0, ..lease.clone() };
+        assert_eq!(path("/o/%A-%j-%t", &guest), Some(("/o/40-40-3".to_owned(), true)));
         assert_eq!(path("/o/%j", &lease), None, "the first machine has it");
         let first = v1::DesiredLease { node_rank: 0, ..lease };
         assert_eq!(path("/o/%j", &first), Some(("/o/19".to_owned(), false)), "two ranks write it");

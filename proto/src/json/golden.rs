@@ -128,7 +128,12 @@ fn job() -> v1::Job {
         details_for: "alice, carol".into(),
         ended_clock_ms: 70_000,
         again_of: 12,
-        lent: Some(v1::Lent { cluster: "berlin".into(), job_id: 7, since_unix_ms: 1_800_000_000_000 }),
+        lent: Some(v1::Lent {
+            cluster: "berlin".into(),
+            job_id: 7,
+            since_unix_ms: 1_800_000_000_000,
+            is_unsure: false,
+        }),
         loan_remark: "berlin gave it back".into(),
         home: "tokyo/9".into(),
     }

@@ -40,8 +40,7 @@ impl Hopeless {
     pub fn why(&self, replica: &Replica, job: JobId) -> String {
         // Apply waits for each look, so answers are searched outside.
         let asked = replica.look(|state| {
-            // A partner may have the machines.
-            let job = &state.jobs.get(&job).filter(|job| job.value.spec.abroad().is_none())?.value;
+            let job = &state.jobs.get(&job)?.value;
             Some((asked(job), facts(state)))
         });
         let Some((asked, now)) = asked else { return String::new() };

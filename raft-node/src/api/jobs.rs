@@ -132,7 +132,7 @@ impl v1::jobs_server::Jobs for Api {
         let order = NewOrder { priority, class: priority_class, nice };
         let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs };
         self.commit(Some(id), user, Command::UpdateJob(update)).await?;
-        let hopeless = if has_needs { self.hopeless.why(&self.replica, JobId(job_id)) } else { String::new() };
+        let hopeless = if has_needs { self.hopeless(JobId(job_id)) } else { String::new() };
         Ok(Response::new(v1::UpdateJobReply { hopeless }))
     }
 

@@ -221,6 +221,7 @@ fn shown(
             cluster: loan.cluster.clone(),
             job_id: loan.guest.0,
             since_unix_ms: loan.lent_wall_ms,
+            is_unsure: state.partners.get(&loan.cluster).is_some_and(|partner| partner.life > loan.to_life),
         }),
         loan_remark: record.lending().map(|lending| lending.remark.clone()).unwrap_or_default(),
         home: record.origin().map(home).unwrap_or_default(),

@@ -119,7 +119,7 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
         state: shown.unwrap_or_default(),
         revision: state.meta.rev.0,
         now_unix_ms: state.meta.wall_ms,
-        has_partners: !state.partners.is_empty(),
+        has_partners: !state.partners.is_empty() || !state.index.leavers.is_empty(),
         ..Default::default()
     };
     match why {

@@ -59,6 +59,7 @@ pub(super) fn desired_lease(
         array_job_id: array.0,
         attempt: lease.attempt.saturating_add(origin.map_or(0, |origin| origin.attempts_before)),
         fencing_token: origin.map_or(0, |_| state.fencing_token(token, lease).0),
+        home_job_id: origin.map_or(0, |origin| origin.job.0),
         first_rank: part.first_rank,
         ranks: u32::from(part.ranks),
         world_size: lease.parts.iter().map(|part| u32::from(part.ranks)).sum(),

@@ -67,6 +67,12 @@ pub(super) fn find_token(options: &Options) -> Result<Secret, ServerError> {
         (None, _) => {}
     }
     if let Some(given) = options.join_token.clone().filter(|given| !given.is_empty()) {
+        if read_token(&options.dir, OLD_TOKEN_FILE)?.is_some_and(|old| old.expose() != given.expose()) {
+            tracing::warn!(
+                "--join-token or ARES_JOIN_TOKEN replaces the join token of the copy, so agents that have the old one are refused: \
+                 to undo that, copy DIR/old-join-token to DIR/join-token, and start this again"
+            );
+        }
         return Ok(given);
     }
     match named {

@@ -5,7 +5,7 @@ use proto::v1;
 use super::refused;
 use crate::Global;
 use crate::connect::level::needs_level;
-use crate::connect::{client, client_with_token, runtime};
+use crate::connect::{client_with_token, runtime};
 use crate::exit::Failure;
 use crate::selectors::spans;
 use crate::words::counted;
@@ -35,6 +35,9 @@ pub struct WriteOff {
     /// Also if it still answers
     #[arg(long)]
     force: bool,
+    /// This cluster's join token, from a replica's DIR/env; admins of a secure cluster need none
+    #[arg(long, env = "ARES_JOIN_TOKEN", hide_env_values = true, default_value = "", hide_default_value = true)]
+    join_token: proto::Secret,
 }
 
 pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
@@ -55,8 +58,8 @@ pub fn host(args: Host, global: &Global) -> Result<String, Failure> {
     Ok(reply.name)
 }
 
-pub fn write_off(WriteOff { partner: name, force }: WriteOff, global: &Global) -> Result<String, Failure> {
-    let client = client(global)?;
+pub fn write_off(WriteOff { partner: name, force, join_token }: WriteOff, global: &Global) -> Result<String, Failure> {
+    let client = client_with_token(global, &join_token)?;
     let reply = runtime()?.block_on(async {
         let clusters = client.list_clusters(v1::ListClustersRequest {}).await?.clusters;
         let is_named = |known: &&v1::KnownCluster| known.summary.as_ref().is_some_and(|it| it.name == name);

@@ -128,11 +128,24 @@ fn set_all(Set { own, price, data }: Set, global: &Global) -> Result<String, Fai
         if !advertises {
             return Ok(name);
         }
+        if let Some(prices) = &prices {
+            warn_of_gaps(&client, prices).await?;
+        }
         let request = v1::SetClusterRequest { request_id: proto::request_id(), prices, data, ..Default::default() };
         client.set_cluster(request).await.map(|reply| reply.name).map_err(refused)
     })?;
     eprintln!("It is set: ares clusters shows it.");
     Ok(name)
+}
+
+/// A type without a price costs nothing, as after a typo.
+async fn warn_of_gaps(client: &Client, v1::Prices { by_type }: &v1::Prices) -> Result<(), Failure> {
+    let here = client.list_clusters(v1::ListClustersRequest {}).await?.clusters.into_iter().next();
+    let stock = here.and_then(|here| here.summary).unwrap_or_default().gpus;
+    for stock in stock.iter().filter(|stock| !by_type.is_empty() && !by_type.contains_key(&stock.gpu_type)) {
+        eprintln!("WARNING: GPUs of type {} have no price now, so partners count them as free.", stock.gpu_type);
+    }
+    Ok(())
 }
 
 /// Returns the cluster's name; empty if nothing was to be set.
@@ -218,6 +231,7 @@ fn leave(name: String, global: &Global) -> Result<String, Failure> {
             "{name} is no partner any more, but could not be told. If it still lists this cluster, its admin types ares clusters leave."
         ),
     }
+    eprintln!("Without the partnership, ares logs and ares fetch don't reach the jobs that ran in {name}.");
     Ok(name)
 }
 

@@ -53,6 +53,33 @@ pub(super) async fn ask(link: Link, needs: v1::EstimateRequest) -> v1::StartElse
 }
 
 impl Api {
+    /// Why a job can't run on the machines that there are, here and where it may go; empty if it can, or nothing is known.
+    pub(in crate::api) fn hopeless(&self, id: JobId) -> String {
+        let leaver = self.replica.look(|state| {
+            let job = &state.jobs.get(&id)?.value;
+            let abroad = job.spec.abroad()?.clone();
+            let types = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned());
+            Some((abroad, u64::from(job.spec.shape.gpus()), types.collect::<Vec<_>>(), job.holds.elsewhere))
+        });
+        let here = self.hopeless.why(&self.replica, id);
+        let Some((abroad, gpus, types, must_leave)) = leaver else { return here };
+        if here.is_empty() && !must_leave {
+            return here;
+        }
+        let named = self.links().into_iter().filter(|link| abroad.names(&link.name));
+        let barred = |link: Link| {
+            let bar = link.bars(&abroad, gpus, &types).filter(|_| !link.is_silent())?;
+            Some(format!("{}: {bar}", link.name))
+        };
+        let Some(bars) = named.map(barred).collect::<Option<Vec<_>>>() else { return String::new() };
+        let here = match must_leave {
+            true if abroad.clusters.is_empty() => Some(format!("this cluster is not in region {}", abroad.region)),
+            true => None,
+            false => Some(here),
+        };
+        here.into_iter().chain(bars.into_iter().take(ASKED)).collect::<Vec<_>>().join("; ")
+    }
+
     /// For `ares why`: the start where the job is lent, or else in the partners with the most free GPUs for it.
     pub(super) async fn starts_elsewhere(&self, id: JobId) -> Result<v1::AskElsewhereReply, Status> {
         let state = self.state_now();
@@ -66,7 +93,7 @@ impl Api {
         }
         let Some(needs) = needs(&state, id) else { return Ok(reply(Vec::new())) };
         let types = needs.shape.as_ref().map_or(&[][..], |shape| &shape.gpu_types);
-        let bar = |link: &Link| link.prospect().bars(abroad?, (job.spec.shape.gpus() > 0).then_some(types));
+        let bar = |link: &Link| link.bars(abroad?, u64::from(job.spec.shape.gpus()), types);
         let mut links = self.tried_links().await?;
         links.retain(|link| abroad.is_none_or(|abroad| abroad.names(&link.name)));
         links.sort_by_cached_key(|link| (link.is_silent(), bar(link), Reverse(link.prospect().free_gpus(types))));
@@ -79,6 +106,11 @@ impl Api {
                 *start = v1::StartElsewhere { cluster: start.cluster.clone(), trouble, ..Default::default() };
             }
         }
+        let is_gone = |name: &&String| **name != state.meta.federation.name && !state.partners.contains(name);
+        starts.extend(abroad.iter().flat_map(|abroad| &abroad.clusters).filter(is_gone).map(|name| {
+            let trouble = "it is no partner any more: join it again, or cancel the job".to_owned();
+            v1::StartElsewhere { cluster: name.clone(), trouble, ..Default::default() }
+        }));
         starts.sort_by_key(|start| {
             (start.latest_ms.unwrap_or(u64::MAX), !start.trouble.is_empty(), start.cluster.clone())
         });

@@ -9,7 +9,7 @@ use proto::{Client, Identity, Patience, error, reason, v1};
 use scheduling::abroad::{Prospect, Stock};
 use statemachine::State;
 use statemachine::federation::Federate;
-use statemachine::record::Partner;
+use statemachine::record::{Abroad, Partner};
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
@@ -123,6 +123,18 @@ impl Link {
         let is_settled = matches!(news.settled, Some(Ok((at, _))) if now.duration_since(at) < SILENT_AFTER);
         let takes = news.heard.as_ref().is_some_and(|(summary, _)| summary.takes_guests);
         takes && is_settled && !news.is_silent(now) && !self.partner.is_leaving
+    }
+
+    /// What keeps a job with so many GPUs from this partner, as far as its summary tells.
+    pub fn bars(&self, abroad: &Abroad, gpus: u64, types: &[String]) -> Option<String> {
+        if self.partner.is_leaving {
+            return Some("the partnership is ending".to_owned());
+        }
+        let stock = self.news().heard.as_ref()?.0.gpus.clone();
+        let fitting = stock.iter().filter(|stock| types.is_empty() || types.contains(&stock.gpu_type));
+        let all = fitting.fold(0u64, |sum, stock| sum.saturating_add(stock.all));
+        let lacks = || (all < gpus).then(|| format!("it has {all} such GPUs, the job needs {gpus}"));
+        self.prospect().bars(abroad, (gpus > 0).then_some(types)).or_else(lacks)
     }
 
     pub fn prospect(&self) -> Prospect {

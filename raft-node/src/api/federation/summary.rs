@@ -37,7 +37,7 @@ impl Api {
             ca: self.own_ca(),
             gpus: self.stock(&state),
             running_jobs: state.leases.len() as u64,
-            waiting_jobs: point(&state).waiting_jobs,
+            waiting_jobs: point(&state).waiting_jobs.saturating_sub(state.index.loans.len() as u64),
             data: state.meta.federation.data.iter().cloned().collect(),
             takes_guests: false,
         }

@@ -67,7 +67,7 @@ impl Api {
                 job_id: job.0,
                 replayed: committed.replayed,
                 revision: committed.revision,
-                hopeless: self.hopeless.why(&self.replica, job),
+                hopeless: self.hopeless(job),
                 sends_mail: self.board.mailer.is_some(),
                 ..Default::default()
             }),
