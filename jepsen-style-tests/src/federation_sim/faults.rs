@@ -2,7 +2,7 @@
 
 use statemachine::federation::Federate;
 use statemachine::loans::Ledger;
-use statemachine::record::{Abroad, Job, Loan};
+use statemachine::record::Abroad;
 use statemachine::{Command, JobId};
 
 use super::Story;
@@ -104,6 +104,12 @@ impl World {
         self.sites[at].state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).map(|(id, _)| *id).collect()
     }
 
+    /// Whether the other cluster runs such a job of this one that could run at home, too.
+    fn runs_there(&self, at: usize, other: usize, is_such: fn(&Abroad) -> bool) -> bool {
+        let running = self.sites[at].state.loans_to(id_of(other)).filter(|(.., loan)| loan.live.is_some());
+        running.filter_map(|(_, job, _)| job.spec.abroad()).any(|abroad| abroad.clusters.is_empty() && is_such(abroad))
+    }
+
     fn cut(&mut self, at: usize) {
         let (now_ms, other) = (self.now_ms, self.any_site());
         if self.every(25) {
@@ -121,11 +127,7 @@ impl World {
             self.sites[at].machines[nth].cut_until_ms = now_ms + self.rng.range(3_000, 40_000);
         }
         // A former leader could do harm where a time bound can bring a running guest back to home's machines.
-        let may_return = |(_, job, loan): (_, &Job, &Loan)| {
-            loan.live.is_some() && job.spec.abroad().is_some_and(|it| it.return_after_ms > 0 && it.clusters.is_empty())
-        };
-        let is_delicate =
-            self.setup.story == Story::Cuts && self.sites[at].state.loans_to(id_of(other)).any(may_return);
+        let is_delicate = self.setup.story == Story::Cuts && self.runs_there(at, other, |it| it.return_after_ms > 0);
         let is_deposed = self.sites[at].deposed.as_ref().is_some_and(|(.., until_ms)| now_ms < *until_ms);
         if !is_deposed && self.every(if is_delicate { 4 } else { 20 }) {
             self.say(format_args!("c{at} gets another leader"));
@@ -168,14 +170,27 @@ impl World {
                     self.audit.succeeded.retain(|_, there| *there != at);
                 }
             }
-            Story::WrongWord if self.every(30) => {
+            Story::WrongWord => {
                 let other = (at + self.rng.range(1, 2) as usize) % 3;
+                let is_delicate = self.runs_there(at, other, |_| true);
+                if !self.every(if is_delicate { 2 } else { 40 }) {
+                    return;
+                }
                 let lent = self.sites[at].state.loans_to(id_of(other)).map(|(id, ..)| (at, id));
                 self.audit.doubtful.extend(lent);
+                // People say so of a cluster that is silent.
+                let silent_ms = self.now_ms + self.rng.pick(&[0, 30_000, 30_000]);
+                self.cut_until_ms[at][other] = silent_ms.max(self.cut_until_ms[at][other]);
                 self.write_off(at, other);
+                // With room at home, the job starts while its guest lives.
+                let running = self.sites[at].state.leases.iter().map(|(_, lease)| lease.value.task.job);
+                for job in running.filter(|_| is_delicate).collect::<Vec<_>>() {
+                    self.commit(at, Command::Hold { job });
+                    self.commit(at, Command::Requeue { job });
+                }
             }
             Story::LateJoin => self.join_late(),
-            Story::Cuts | Story::WrongWord | Story::Herd => {}
+            Story::Cuts | Story::Herd => {}
         }
     }
 
