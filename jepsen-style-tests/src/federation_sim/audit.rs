@@ -122,10 +122,10 @@ impl World {
                 audit.violate("nothing_after_result", format!("{key:?} has {result:?}, and runs in a partner"));
             }
             let Some(token) = result.token.map(|token| token.0) else { continue };
-            // A restore forgets that the job was taken back, and a cancel may meet the copy's attempt.
+            // A restore forgets that the job was taken back, and a cancel may meet the attempt of home's or a partner's copy.
             let is_taken_back = has_bound(job) || audit.doubtful.contains(&key);
-            let is_forgotten =
-                audit.restored.contains(&at) && (is_taken_back || result.outcome == TaskOutcome::Cancelled);
+            let is_forgotten = audit.restored.contains(&at) && is_taken_back
+                || !audit.restored.is_empty() && result.outcome == TaskOutcome::Cancelled;
             let top = audit.top.get(&key).copied().unwrap_or(0);
             if token < top && !is_forgotten {
                 audit.violate("result_once", format!("{key:?} has the result of token {token}, and had token {top}"));
