@@ -135,7 +135,9 @@ impl Session {
             others.iter().map(|other| PollFd::from_borrowed_fd(*other, PollFlags::IN)).collect();
         fds.push(PollFd::new(&self.listener, PollFlags::IN));
         if let Some(caller) = &self.caller {
-            let more = if caller.is_full { PollFlags::OUT } else { PollFlags::empty() };
+            // A caller sends no input before its first answer, and a command may do nothing without input.
+            let awaits_answer = caller.is_known && caller.told.is_none();
+            let more = if caller.is_full || awaits_answer { PollFlags::OUT } else { PollFlags::empty() };
             fds.push(PollFd::new(&caller.link, PollFlags::IN | more));
         }
         if self.has_room() {
@@ -428,6 +430,24 @@ mod tests {
     fn texts(pieces: &[FromStep]) -> Vec<(u64, &[u8], &[u8])> {
         let has_output = |piece: &&FromStep| piece.number > 0;
         pieces.iter().filter(has_output).map(|piece| (piece.number, &piece.output[..], &piece.errors[..])).collect()
+    }
+
+    #[test]
+    fn the_first_caller_is_answered_although_the_command_does_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let [(output, _output), (errors, _errors), (_input, input)] = [(); 3].map(|()| pipe().unwrap());
+        let ends = [OwnedFd::from(output), errors.into()];
+        for end in &ends {
+            rustix::fs::fcntl_setfl(end, rustix::fs::OFlags::NONBLOCK).unwrap();
+        }
+        let listener = link::open(dir.path(), STEP).unwrap();
+        let near = link::reach(dir.path(), STEP).unwrap();
+        let far = link::let_in(&listener).unwrap();
+        let mut session = Session::of_pipes(listener, 1, ends, input.into()).with(far);
+        let began = Instant::now();
+        session.turn(&[], COMES_BACK);
+        assert!(began.elapsed() < COMES_BACK, "it waited for an event first");
+        assert!(link::hear::<FromStep>(&near).unwrap().is_some_and(|answer| answer.begins));
     }
 
     #[test]
