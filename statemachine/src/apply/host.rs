@@ -188,19 +188,9 @@ fn forget_old(state: &mut State, home: [u8; 16]) {
 /// After a restore the count of a guest's attempts is lost, and with it the next token.
 pub(super) fn stop_guests(state: &mut State, ctx: &mut Ctx<'_>) {
     let live = state.guests.iter().filter(|(_, guest)| guest.last.is_none() && !planted(Bug::TokensGoOn));
-    let live: Vec<(GuestKey, JobId)> = live.map(|(key, guest)| (*key, guest.job)).collect();
-    for (key, id) in live {
+    let live: Vec<GuestKey> = live.map(|(key, _)| *key).collect();
+    for key in live {
         let_go(state, ctx, (key.home, key.loan), Wish::Return, "it was restored from a copy");
-        state.change_job(ctx, id, |state, ctx| give_up_start(state, ctx, id));
-    }
-}
-
-/// An attempt that had not started when the copy was made must not start after the restore: a later one may run.
-pub(super) fn give_up_start(state: &mut State, ctx: &Ctx<'_>, id: JobId) {
-    let is_starting = |token: &Token| state.leases.get(token).is_some_and(|lease| lease.value.started_ms.is_none());
-    if let Some(token) = state.lease_of(id).filter(is_starting) {
-        // An earlier verdict stands.
-        let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, "the cluster was restored from a copy"));
     }
 }
 

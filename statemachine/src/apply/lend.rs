@@ -332,9 +332,8 @@ pub(super) fn begin_asking(state: &mut State, ctx: &mut Ctx<'_>) {
         return;
     }
     for (id, _) in jobs {
-        state.change_job(ctx, id, |state, ctx| {
+        state.change_job(ctx, id, |state, _| {
             state.jobs.update(&id, |job| job.value.holds.partners = true);
-            host::give_up_start(state, ctx, id);
         });
     }
 }

@@ -6,7 +6,7 @@
 //! | listed running | kept, in the new epoch |
 //! | listed finished | its exits and release are recorded as by a report |
 //! | listed dead, or the machine has booted since | released; LOST unless all ranks had exited |
-//! | not listed, only Held, same fence file, not left out before | kept for the new agent, which may still start it |
+//! | not listed, only Held, same fence file, not left out before | kept for the new agent, which may still start it; PREEMPTED if it is from before a restore |
 //! | anything else | LOST; its GPUs stay taken until silence or an operator frees them |
 //!
 //! A running attempt without a live lease is an orphan: its GPUs stay taken and its job on hold until it is gone.
@@ -536,7 +536,13 @@ fn leave_to_silence(state: &mut State, ctx: &mut Ctx<'_>, token: Token, node: No
     let epoch = state.nodes.get(&node).map_or(0, |node| node.value.epoch);
     let was_left = state.meta.level >= 2 && lease.value.verdict.is_some() && part.epoch + 1 < epoch;
     if part.state == PartState::Held && !fence_new && !was_left {
-        return report::advance_part(state, token, node, PartState::Held);
+        report::advance_part(state, token, node, PartState::Held);
+        if state.meta.level >= 2 && token.generation() < state.meta.generation {
+            // The old cluster may have run a later attempt since the copy. An earlier verdict stands.
+            let _ =
+                state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, "the cluster was restored from a copy"));
+        }
+        return;
     }
     let text = format!("{} registered without the attempt", state.node_name(node));
     // An earlier verdict stands.

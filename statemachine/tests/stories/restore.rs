@@ -201,6 +201,24 @@ fn an_attempt_that_the_backup_does_not_know_is_killed_before_its_job_runs_again(
     assert!(again > later);
 }
 
+/// The old cluster may have given the attempt up, and run a later one on another machine.
+#[test]
+fn an_attempt_that_had_not_started_in_the_backup_goes_on_if_it_runs_and_else_never_starts() {
+    let mut world = World::new();
+    let n1 = machine("n1", 1, 2);
+    let (node, _) = world.register(n1.clone());
+    let (runs, never_began) = (world.submit(one_gpu()), world.submit(one_gpu()));
+    let tokens = [runs, never_began].map(|id| world.place(id, &[node]).expect("it fits"));
+    restore(&mut world, 1);
+    world.register(RegisterNode { running: vec![running_part(tokens[0], runs, &n1)], max_token: tokens[0], ..n1 });
+    assert_eq!(world.shown(runs), "RUNNING");
+    let verdict = world.state.leases.get(&tokens[1]).unwrap().value.verdict.as_ref().map(|verdict| verdict.kind);
+    assert_eq!(verdict, Some(VerdictKind::Preempted));
+    world.report(node, tokens[1], PartReport::Released).expect("the agent gives it back");
+    world.wait(span_ms(&world, never_began));
+    assert_eq!(world.place(never_began, &[node]).expect("it waits again").generation(), 1);
+}
+
 #[test]
 fn locks_are_had_again_with_a_token_of_the_new_generation() {
     let mut world = World::new();
