@@ -19,6 +19,7 @@ use proto::v1::{
     IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, ReadIndexRequest,
     SnapshotPart, TryLargeRequest,
 };
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::service::Interceptor;
@@ -125,10 +126,12 @@ pub struct Pool {
     pub ballot: Ballot,
     /// `None` in an open cluster.
     tls: Option<Tls>,
+    /// Serves all connections, whichever task asks for one first: a busy API must not delay heartbeats.
+    runtime: Handle,
 }
 
 impl Pool {
-    /// `cluster`: the cluster's id in hex.
+    /// `cluster`: the cluster's id in hex. Must be called within Raft's runtime.
     pub fn new(me: u64, cluster: &str, own: Peer, join_token: &Secret, tls: Option<Tls>) -> Self {
         // 0 stands for a program that does not send this number.
         let process = rand::random_range(1..=u64::MAX);
@@ -150,6 +153,7 @@ impl Pool {
             silent: Arc::default(),
             ballot: Ballot::default(),
             tls,
+            runtime: Handle::current(),
         }
     }
 
@@ -200,6 +204,7 @@ impl Pool {
             match channels.get(&(addr.to_owned(), lane)) {
                 Some(channel) => channel.clone(),
                 None => {
+                    let _inside = self.runtime.enter();
                     let channel = connect_lazy(addr, self.tls.clone())?;
                     channels.insert((addr.to_owned(), lane), channel.clone());
                     channel
@@ -320,4 +325,24 @@ pub(super) async fn within<T>(limit: Duration, call: impl Future<Output = Result
 
 pub(super) fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// As when the API has asked a new member for its program, and is then overloaded.
+    #[test]
+    fn a_connection_does_not_wait_for_the_runtime_that_asked_for_it_first() {
+        let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let (of_raft, stands_still) = (runtime(), runtime());
+        let listener = of_raft.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let peer = Peer { peer_addr: listener.local_addr().unwrap().to_string(), api_addr: String::new() };
+        let pool = of_raft.block_on(async { Pool::new(1, "00", peer.clone(), &Secret::default(), None) });
+        stands_still.block_on(async { pool.client(2, &peer.peer_addr, Lane::Control).map(drop) }).unwrap();
+        of_raft.block_on(async {
+            tokio::spawn(async move { pool.program(2, &peer).await.map(drop) });
+            tokio::time::timeout(Duration::from_secs(10), listener.accept()).await.expect("it connects").unwrap();
+        });
+    }
 }
