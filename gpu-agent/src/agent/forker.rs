@@ -55,7 +55,7 @@ impl Forker {
 
     /// False = no process has got the request. May block.
     pub fn ask(&self, request: &Request, files: &[BorrowedFd<'_>]) -> bool {
-        let Some(packet) = serde_json::to_vec(request).ok().filter(|packet| packet.len() <= REQUEST) else {
+        let Some(packet) = request.packet().ok().filter(|packet| packet.len() <= REQUEST) else {
             return false;
         };
         let mut state = self.lock();

@@ -100,8 +100,9 @@ impl Shims {
             Err(error) => return Err(error),
         };
         // /proc may hide the shim's process. A held lock then proves that the number still belongs to the shim.
-        let is_hidden = pid.is_hidden() && is_held(dir);
-        if !is_hidden && !pid.is_alive() {
+        let is_alive = pid.is_alive();
+        let is_hidden = !is_alive && pid.is_hidden() && is_held(dir);
+        if !is_hidden && !is_alive {
             return without_shim(dir);
         }
         let number = rustix::process::Pid::from_raw(pid.number).ok_or_else(|| io::Error::other("pid 0"))?;

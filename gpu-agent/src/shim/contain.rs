@@ -247,7 +247,7 @@ pub enum Remains {
 /// all processes, and found none. Then the control groups that held the rank to its limits go, too.
 pub fn sweep(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> {
     kill_left(containment, rank_dir)?;
-    limits::dissolve(rank_dir);
+    limits::dissolve(&record::groups(rank_dir));
     Ok(())
 }
 

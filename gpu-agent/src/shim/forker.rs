@@ -1,5 +1,7 @@
 //! The forker: a small process of each agent that is ready to become a shim, or to look for what a job needs. A fork of it costs a
 //! fraction of a start of the program. It has one thread, waits for no file, and ends with its agent.
+//!
+//! After a fork each page that it writes is copied, so it leaves all but the first byte of a request to the new process.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -36,37 +38,59 @@ pub enum Request {
     Look { question: Question, seconds: u32 },
 }
 
-struct Forker {
-    socket: OwnedFd,
-    title: Title,
-    /// The words of its command line before [`FORKER`].
-    words: Vec<OsString>,
-    /// Its own PID namespace, if it may give a child another one and return to this.
-    namespace: Option<File>,
+impl Request {
+    /// A byte that says whether its process can be init of the rank's namespace at once, and JSON.
+    pub fn packet(&self) -> serde_json::Result<Vec<u8>> {
+        let is_plain = |spec: &Spec| {
+            spec.containment == Containment::PidNamespace { user_namespace: false } && spec.inside.is_none()
+        };
+        let mut packet = vec![u8::from(matches!(self, Self::Shim { spec, .. } if is_plain(spec)))];
+        serde_json::to_writer(&mut packet, self)?;
+        Ok(packet)
+    }
 }
 
+/// What comes with a request, in its order.
+type Files = [Option<OwnedFd>; 3];
+
 pub(super) fn main() -> io::Result<()> {
-    let words: Vec<OsString> = std::env::args_os().collect();
+    let mut words: Vec<OsString> = std::env::args_os().collect();
     let title = Title::of_self()?;
     // Without this no other agent would know its shims.
     title.set(&words)?;
+    words.retain(|word| word != FORKER);
+    // Its own PID namespace, if it may give a child another one and return to this.
     let namespace = File::open("/proc/self/ns/pid").ok().filter(|own| setns(own, CloneFlags::CLONE_NEWPID).is_ok());
-    let words = words.into_iter().filter(|word| word != FORKER).collect();
-    let forker = Forker { socket: take_stdin()?, title, words, namespace };
+    let socket = take_stdin()?;
     // Found once for all its forks.
     clock::ahead_ms();
+    clock::boot_ms();
     on_child(SigHandler::SigIgn)?;
-    send(&forker.socket, b"ready", SendFlags::NOSIGNAL)?;
+    send(&socket, b"ready", SendFlags::NOSIGNAL)?;
     let mut packet = vec![0; REQUEST];
-    while let Some((length, files)) = receive(&forker.socket, &mut packet)? {
-        let request = serde_json::from_slice(&packet[..length])?;
-        // A request that is not served drops its lock and its pipe, as a shim that dies does.
-        if let Some(work) = forker.fork(request, files)? {
-            drop(forker);
-            let failed = on_child(SigHandler::SigDfl).and_then(|()| work()).is_err();
-            // SAFETY: ends the process. Nothing is buffered, and the handlers at an exit would cost page faults.
-            unsafe { nix::libc::_exit(i32::from(failed)) }
+    // A request that is not served drops its lock and its pipe, as a shim that dies does.
+    while let (length @ 1.., files) = receive(&socket, &mut packet)? {
+        let (is_plain, request) = (packet[0] != 0, &packet[1..length]);
+        let own = namespace.as_ref().filter(|_| is_plain && unshare(CloneFlags::CLONE_NEWPID).is_ok());
+        // SAFETY: this process has one thread.
+        match unsafe { fork() } {
+            Ok(ForkResult::Parent { .. }) => {}
+            Ok(ForkResult::Child) => {
+                allocator::use_region();
+                let is_init = own.is_some();
+                drop((socket, namespace));
+                let served =
+                    on_child(SigHandler::SigDfl).and_then(|()| serve(request, files, (&title, &words), is_init));
+                // SAFETY: ends the process. Nothing is buffered, and the handlers at an exit would cost page faults.
+                unsafe { nix::libc::_exit(i32::from(served.is_err())) }
+            }
+            Err(errno) => {
+                if let Request::Shim { dir, .. } = serde_json::from_slice(request)? {
+                    let _ = single::record(&dir, node_fault("fork", &errno.into()));
+                }
+            }
         }
+        own.map_or(Ok(()), |own| setns(own, CloneFlags::CLONE_NEWPID))?;
     }
     Ok(())
 }
@@ -76,8 +100,8 @@ fn on_child(handler: SigHandler) -> io::Result<()> {
     Ok(unsafe { signal(Signal::SIGCHLD, handler) }.map(drop)?)
 }
 
-/// The length of the next request, and what came with it; `None` = the agent is gone.
-fn receive(socket: &OwnedFd, packet: &mut [u8]) -> io::Result<Option<(usize, Vec<OwnedFd>)>> {
+/// The length of the next request, and what came with it; 0 = the agent is gone.
+fn receive(socket: &OwnedFd, packet: &mut [u8]) -> io::Result<(usize, Files)> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
     let mut with = RecvAncillaryBuffer::new(&mut space);
     let length = loop {
@@ -90,44 +114,26 @@ fn receive(socket: &OwnedFd, packet: &mut [u8]) -> io::Result<Option<(usize, Vec
         RecvAncillaryMessage::ScmRights(files) => Some(files),
         _ => None,
     });
-    Ok((length > 0).then(|| (length, files.flatten().collect())))
+    let mut files = files.flatten();
+    Ok((length, std::array::from_fn(|_| files.next())))
 }
 
-type Work = Box<dyn FnOnce() -> io::Result<()>>;
-
-impl Forker {
-    /// Returns twice: in the new process with its work. After an error the forker is of no use any more.
-    fn fork(&self, request: Request, files: Vec<OwnedFd>) -> io::Result<Option<Work>> {
-        let mut files = files.into_iter();
-        let mut file = || files.next().ok_or_else(|| io::Error::other("a request without its files"));
-        let (dir, gpus, spec) = match request {
-            Request::Shim { dir, gpus, spec } => (dir, gpus, *spec),
-            Request::Look { question, seconds } => {
-                let answer = File::from(file()?);
-                // SAFETY: this process has one thread.
-                let is_child = matches!(unsafe { fork() }, Ok(ForkResult::Child));
-                return Ok(is_child.then(|| Box::new(move || question.answer_within(answer, seconds)) as Work));
-            }
-        };
-        let (lock, told, input) = (file()?, file()?, file().ok());
-        let is_plain = spec.containment == Containment::PidNamespace { user_namespace: false } && spec.inside.is_none();
-        // Then the child is init of the rank's namespace. Else it makes what contains the rank, and forks again.
-        let own = self.namespace.as_ref().filter(|_| is_plain && unshare(CloneFlags::CLONE_NEWPID).is_ok());
-        let words = [&self.words[..], &[dir.clone().into(), gpus.into()]].concat();
-        // SAFETY: this process has one thread.
-        let forked = unsafe { fork() };
-        if !matches!(forked, Ok(ForkResult::Child)) {
-            if let Err(errno) = forked {
-                let _ = single::record(&dir, node_fault("fork", &errno.into()));
-            }
-            return Ok(own.map_or(Ok(()), |own| setns(own, CloneFlags::CLONE_NEWPID)).map(|()| None)?);
+/// The work of the new process. `words`: how its command line begins. Unless it is init of the rank's namespace already, it makes what
+/// contains the rank, and forks again.
+fn serve(request: &[u8], files: Files, (title, words): (&Title, &[OsString]), is_init: bool) -> io::Result<()> {
+    let (dir, gpus, order, told) = match (serde_json::from_slice(request)?, files) {
+        (Request::Look { question, seconds }, [Some(answer), ..]) => {
+            return question.answer_within(File::from(answer), seconds);
         }
-        let (named, is_init) = (self.title.set(&words), own.is_some());
-        let order = Order { dir, lock, spec, input, container: None };
-        Ok(Some(Box::new(move || match named.and_then(|()| if is_init { contain::own_mounts() } else { Ok(()) }) {
-            Ok(()) if is_init => single::watch_over(order, told, Path::new(record::PROC)),
-            Ok(()) => single::separate(order, told),
-            Err(error) => single::record(&order.dir, node_fault("shim", &error)),
-        })))
+        (Request::Shim { dir, gpus, spec }, [Some(lock), Some(told), input]) => {
+            (dir.clone(), gpus, Order { dir, lock, spec: *spec, input, container: None }, told)
+        }
+        _ => return Err(io::Error::other("a request without its files")),
+    };
+    let named = title.set(&[words, &[dir.into(), gpus.into()]].concat());
+    match named.and_then(|()| if is_init { contain::own_mounts() } else { Ok(()) }) {
+        Ok(()) if is_init => single::watch_over(order, told, Path::new(record::PROC)),
+        Ok(()) => single::separate(order, told),
+        Err(error) => single::record(&order.dir, node_fault("shim", &error)),
     }
 }

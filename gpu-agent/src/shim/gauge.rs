@@ -104,7 +104,6 @@ impl Gauge {
 
     /// What the rank used, now that its processes have ended. Its group must still be there.
     pub fn total(&mut self) -> Used {
-        self.look();
         let (mut cpu_ms, mut largest) = (0, 0);
         if let Ok(ended) = getrusage(UsageWho::RUSAGE_CHILDREN) {
             let time = ended.user_time() + ended.system_time();
@@ -114,6 +113,10 @@ impl Gauge {
         // The largest process may have come and gone between two looks. With the files that it mapped it can seem larger than
         // the whole group ever was.
         let most = self.group.as_ref().and_then(most).unwrap_or(u64::MAX);
+        // Otherwise a look would change nothing, and the kernel takes its time for one.
+        if self.limit > 0 || most > largest {
+            self.look();
+        }
         let peak = self.peak.max(largest).min(most).max(if self.is_over { self.limit } else { 0 });
         let oom_killed = self.is_over || self.killed().is_some_and(|killed| killed > 0);
         Used { peak_mib: peak.div_ceil(1 << 20), cpu_ms, out_of_memory: self.is_over, oom_killed }

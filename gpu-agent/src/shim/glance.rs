@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use super::gauge::{in_use, kib, most};
-use super::record::{GROUPS, Group, PROC, Pid, Resource, TICK_MS};
+use super::record::{self, Group, PROC, Pid, Resource, TICK_MS};
 use crate::kernel_text;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,9 +72,8 @@ impl Processes {
 
 /// Of the groups that were made for the rank, the one that counts its memory.
 fn memory_group(dir: &Path) -> Option<Group> {
-    let noted = fs::read_to_string(dir.join(GROUPS)).ok()?;
-    let path = noted.lines().map(Path::new).find(|path| path.join("memory.stat").exists())?;
-    Some(Group { of: Resource::Memory, is_v2: path.join("memory.current").exists(), path: path.to_owned() })
+    let path = record::groups(dir).into_iter().find(|path| path.join("memory.stat").exists())?;
+    Some(Group { of: Resource::Memory, is_v2: path.join("memory.current").exists(), path })
 }
 
 /// Of `/proc/PID/stat`.
@@ -119,8 +118,7 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let processes = Processes::now();
         let unstarted = processes.of_rank(dir.path());
-        Pid::of_self(Path::new(PROC)).unwrap().write(dir.path()).unwrap();
-        fs::write(dir.path().join(GROUPS), format!("/nowhere\n{}\n", dir.path().display())).unwrap();
+        Pid::of_self(Path::new(PROC)).unwrap().write(dir.path(), &["/nowhere".into(), dir.path().into()]).unwrap();
         fs::write(dir.path().join("memory.current"), "9000\n").unwrap();
         fs::write(dir.path().join("memory.stat"), "anon 4096\nfile 3880\nshmem 1024\n").unwrap();
         let counted = processes.of_rank(dir.path());

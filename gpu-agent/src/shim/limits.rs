@@ -5,30 +5,38 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use super::record::{GROUPS, Group, Limits, Resource, replace};
+use super::record::{Group, Limits, Resource};
 use super::{devices, groups};
 
-/// Makes the groups of a rank that is about to start, and returns those that will hold it.
-pub fn set_up(limits: &Limits, cpus: &[u32], rank_dir: &Path) -> Vec<Group> {
-    let is_needed = |group: &&Group| match group.of {
+/// The groups that are made for a rank.
+fn needed<'a>(limits: &'a Limits, cpus: &'a [u32]) -> impl Iterator<Item = &'a Group> {
+    limits.groups.iter().filter(|group| match group.of {
         // Without a limit it counts what the rank uses.
         Resource::Memory => true,
         Resource::Cores => !cpus.is_empty(),
         Resource::Devices => !limits.devices.is_empty(),
-    };
-    let needed: Vec<&Group> = limits.groups.iter().filter(is_needed).collect();
-    let paths: BTreeSet<&Path> = needed.iter().map(|group| group.path.as_path()).collect();
-    if !paths.is_empty() {
-        let text: String = paths.iter().map(|path| format!("{}\n", path.display())).collect();
-        let _ = replace(&rank_dir.join(GROUPS), text.as_bytes(), false);
-    }
-    needed.into_iter().filter(|group| hold(group, limits, cpus).is_ok()).cloned().collect()
+    })
 }
 
-/// Removes the rank's groups, which have no processes any more.
-pub fn dissolve(rank_dir: &Path) {
-    let Ok(text) = fs::read_to_string(rank_dir.join(GROUPS)) else { return };
-    text.lines().for_each(|path| groups::remove(Path::new(path)));
+/// Makes the groups of a rank that is about to start, and returns those that will hold it.
+pub fn set_up(limits: &Limits, cpus: &[u32]) -> Vec<Group> {
+    needed(limits, cpus).filter(|group| hold(group, limits, cpus).is_ok()).cloned().collect()
+}
+
+/// The directories of a rank's groups, each once.
+pub fn paths(limits: &Limits, cpus: &[u32]) -> Vec<PathBuf> {
+    let mut paths: Vec<PathBuf> = Vec::new();
+    for group in needed(limits, cpus) {
+        if !paths.contains(&group.path) {
+            paths.push(group.path.clone());
+        }
+    }
+    paths
+}
+
+/// Removes a rank's groups, which have no processes any more.
+pub fn dissolve(paths: &[PathBuf]) {
+    paths.iter().for_each(|path| groups::remove(path));
 }
 
 /// A process of one thread that writes 0 into each of these files is in the groups from then on, with all that it starts.
@@ -86,10 +94,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let group = |of| Group { of, is_v2: false, path: dir.path().join("none/group") };
         let limits = Limits { mem_mib: 64, groups: vec![group(Resource::Memory)], ..Limits::default() };
-        assert!(set_up(&limits, &[], dir.path()).is_empty());
-        fs::remove_file(dir.path().join(GROUPS)).unwrap();
+        assert!(set_up(&limits, &[]).is_empty());
         let unbound = Limits { groups: vec![group(Resource::Cores), group(Resource::Devices)], ..Limits::default() };
-        assert!(set_up(&unbound, &[], dir.path()).is_empty());
-        assert!(!dir.path().join(GROUPS).exists(), "none is needed");
+        assert!(paths(&unbound, &[]).is_empty(), "none is needed");
     }
 }

@@ -1,5 +1,5 @@
 //! What the agent and the shim leave for each other on disk, in the directory of one rank: the order (`spec`), the
-//! watching process (`pid`), and how the rank ended (`exit`, synced and written atomically).
+//! watching process with the rank's control groups (`pid`), and how the rank ended (`exit`, synced and written atomically).
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -29,8 +29,6 @@ pub const SWEPT: &str = "swept";
 pub const GO: &str = "go";
 pub const EXIT: &str = "exit";
 pub const LOG: &str = "log";
-/// The control groups that were made for the rank, one a line.
-pub const GROUPS: &str = "groups";
 /// Extension of a file that is still being written.
 const FRESH: &str = "new";
 /// Room reserved for an exit record, in bytes: more than it needs.
@@ -436,12 +434,18 @@ impl Pid {
         false
     }
 
-    pub fn write(&self, dir: &Path) -> io::Result<()> {
-        self.write_as(dir, PID)
+    /// The record of a shim. `groups`: the control groups that it will make.
+    pub fn write(&self, dir: &Path, groups: &[PathBuf]) -> io::Result<()> {
+        let groups: String = groups.iter().map(|path| format!("{}\n", path.display())).collect();
+        replace(&dir.join(PID), (self.line() + &groups).as_bytes(), false)
     }
 
     pub fn write_as(&self, dir: &Path, name: &str) -> io::Result<()> {
-        replace(&dir.join(name), format!("{} {}\n", self.number, self.start).as_bytes(), false)
+        replace(&dir.join(name), self.line().as_bytes(), false)
+    }
+
+    fn line(&self) -> String {
+        format!("{} {}\n", self.number, self.start)
     }
 
     pub fn read(dir: &Path) -> io::Result<Self> {
@@ -458,6 +462,11 @@ impl Pid {
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{}: {text:?}", dir.join(name).display()))),
         }
     }
+}
+
+/// The control groups that the rank's shim has noted.
+pub fn groups(dir: &Path) -> Vec<PathBuf> {
+    fs::read_to_string(dir.join(PID)).unwrap_or_default().lines().skip(1).map(PathBuf::from).collect()
 }
 
 impl Spec {

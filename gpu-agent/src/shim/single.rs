@@ -121,7 +121,7 @@ pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result
     let _ = setsid();
     let Order { dir, lock: _lock, spec, input, container } = order;
     let prepared = record::Pid::of_self(proc)
-        .and_then(|me| me.write(&dir))
+        .and_then(|me| me.write(&dir, &limits::paths(&spec.limits, &spec.cpus)))
         .and_then(|()| contain::settle(&spec.containment))
         .and_then(|()| Shim::new(&dir, spec, (input, container), told));
     match prepared {
@@ -310,7 +310,7 @@ impl Shim {
             Err(error) => return self.fail(of_log(error)),
         };
         let limits = &self.spec.limits;
-        let held = limits::set_up(limits, &self.spec.cpus, &self.dir);
+        let held = limits::set_up(limits, &self.spec.cpus);
         if limits.must_close && held.iter().all(|group| group.of != Resource::Devices) {
             return self.fail(Failure::of_node(
                 "the GPUs of other jobs can't be closed to it here, and it knows its own by their numbers alone".into(),
@@ -462,7 +462,7 @@ impl Shim {
         }
         let (outcome, last_line) = self.measured(outcome);
         contain::dissolve(&self.spec.containment);
-        limits::dissolve(&self.dir);
+        limits::dissolve(&limits::paths(&self.spec.limits, &self.spec.cpus));
         if let Some((files, note)) = self.files.take() {
             // The file's reader has no other sign of why the output ends here.
             let cut_short = match &outcome {
@@ -500,14 +500,14 @@ impl Shim {
     fn measured(&mut self, mut outcome: Outcome) -> (Outcome, Option<String>) {
         let on_machine = || self.killed_before.and_then(|before| memory::killed()?.checked_sub(before));
         let Some(gauge) = &mut self.gauge else { return (outcome, None) };
-        let killed = gauge.killed().or_else(on_machine);
         let mut last_line = None;
         if let Outcome::Exited { exit, cause, used, .. } = &mut outcome {
             *used = gauge.total();
             let has_failed = *cause == Cause::Own && *exit != OK;
             last_line = match used.out_of_memory {
                 true => gauge.is_news().then(|| memory::told_limit(self.spec.limits.mem_mib)),
-                false => killed.and_then(memory::told).filter(|_| has_failed),
+                false if has_failed => gauge.killed().or_else(on_machine).and_then(memory::told),
+                false => None,
             };
             // A command that succeeds without the process that was killed has done its work.
             used.out_of_memory &= has_failed;

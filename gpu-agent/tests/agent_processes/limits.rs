@@ -136,8 +136,7 @@ async fn control_groups_go_with_their_ranks() {
     let mut site = Site::new("n1");
     site.start(&leader.addr);
     let groups = |site: &Site, token: u64| -> Vec<PathBuf> {
-        let text = std::fs::read_to_string(site.rank_dir(token, 0).join("groups")).unwrap_or_default();
-        text.lines().map(PathBuf::from).filter(|group| group.exists()).collect()
+        gpu_agent::shim::record::groups(&site.rank_dir(token, 0)).into_iter().filter(|group| group.exists()).collect()
     };
     for token in [808, 809] {
         leader.grant("n1", lease(token), &["sleep", &word(token)]);

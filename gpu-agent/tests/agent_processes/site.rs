@@ -12,7 +12,7 @@ use gpu_agent::agent::containers::{Kind, Programs};
 use gpu_agent::shim::contain::may_kill_in;
 use gpu_agent::shim::groups::Own;
 use gpu_agent::shim::limits;
-use gpu_agent::shim::record::{Containment, Pid};
+use gpu_agent::shim::record::{self, Containment, Pid};
 use nix::sys::signal::{SigHandler, Signal};
 use proto::v1::{ReadLogRequest, agent_logs_client::AgentLogsClient};
 use rustix::process::{Resource, Rlimit, setrlimit};
@@ -199,7 +199,7 @@ impl Drop for Site {
                         std::thread::sleep(Duration::from_millis(1));
                     }
                 }
-                limits::dissolve(&rank.path());
+                limits::dissolve(&record::groups(&rank.path()));
             }
         }
     }
