@@ -24,7 +24,7 @@ use super::declared::Devices;
 use super::enforced::Enforced;
 use super::environment;
 use super::events::Root;
-use super::fence::{Fence, Live, Refusal};
+use super::fence::{Content, Fence, Live, Refusal};
 use super::files::Files;
 use super::forker::Forker;
 use super::identity::{Joined, Membership};
@@ -45,6 +45,11 @@ use crate::shim::space::Space;
 const QUIET: Duration = Duration::from_secs(1);
 
 pub enum Order {
+    /// These attempts will probably be launched in a moment: the fence file is written meanwhile.
+    Expect {
+        set: (u32, u64),
+        leases: Vec<v1::DesiredLease>,
+    },
     Launch {
         set: (u32, u64),
         launches: Vec<Launch>,
@@ -107,6 +112,8 @@ pub struct Setup {
 pub struct Launcher {
     pub setup: Setup,
     pub fence: Fence,
+    /// Attempts that the fence file on disk has, and that were not launched yet.
+    pub expected: BTreeSet<u64>,
     pub attempts: Attempts,
     pub inputs: Inputs,
     pub shims: Shims,
@@ -130,6 +137,7 @@ impl Launcher {
         let (mut next, mut is_behind) = (None, false);
         while let Some(order) = next.take().or_else(|| self.next_order(&orders, &mut is_behind)) {
             match order {
+                Order::Expect { set, leases } => self.expect(set, &leases),
                 Order::Launch { mut set, mut launches } => {
                     next = gather(&orders, &mut set, &mut launches);
                     self.launch(set, launches);
@@ -201,26 +209,48 @@ impl Launcher {
         saved
     }
 
+    /// What is wrong with an attempt or with the disk is told at the launch.
+    fn expect(&mut self, set: (u32, u64), leases: &[v1::DesiredLease]) {
+        let before = self.fence.content.clone();
+        let noted: Vec<u64> = leases.iter().filter(|lease| self.note(lease).is_ok()).map(|lease| lease.token).collect();
+        if self.keep_notes(set, before).is_ok() {
+            self.expected.extend(noted);
+        }
+    }
+
+    /// Enters an attempt into the fence, if it may start here.
+    fn note(&mut self, lease: &v1::DesiredLease) -> Result<(), Fault> {
+        if self.attempts.dir(lease.token).try_exists().map_err(Fault::node("attempts' directory"))? {
+            return Err(Fault { node: true, why: Refusal::StartedBefore { token: lease.token }.to_string() });
+        }
+        self.fence.check(lease.token, &lease.gpu_uuids).map_err(|why| Fault { node: true, why: why.to_string() })?;
+        self.fence.add(lease.token, Live::of(lease));
+        Ok(())
+    }
+
+    /// Writes the fence file if attempts were entered since `before`. After an error they are not entered.
+    fn keep_notes(&mut self, set: (u32, u64), before: Content) -> io::Result<()> {
+        // Attempts that waited for the machine come after those of newer sets.
+        let newest = set.max((self.fence.content.generation, self.fence.content.index));
+        (self.fence.content.generation, self.fence.content.index) = newest;
+        if self.fence.content.live.len() == before.live.len() {
+            return Ok(());
+        }
+        self.save().inspect_err(|_| self.fence.content = before)
+    }
+
     fn launch(&mut self, set: (u32, u64), launches: Vec<Launch>) {
         let before = self.fence.content.clone();
         let mut taken = Vec::new();
         for launch in launches {
-            match self.check(&launch) {
-                Ok(user) => {
-                    self.fence.add(launch.lease.token, Live::of(&launch.lease));
-                    taken.push((launch, user));
-                }
+            let is_noted = self.expected.remove(&launch.lease.token);
+            let checked = self.check(&launch);
+            match checked.and_then(|user| if is_noted { Ok(user) } else { self.note(&launch.lease).map(|()| user) }) {
+                Ok(user) => taken.push((launch, user)),
                 Err(fault) => self.failed(&launch.lease, fault),
             }
         }
-        // Attempts that waited for the machine come after those of newer sets.
-        let newest = set.max((self.fence.content.generation, self.fence.content.index));
-        (self.fence.content.generation, self.fence.content.index) = newest;
-        if taken.is_empty() {
-            return;
-        }
-        if let Err(error) = self.save() {
-            self.fence.content = before;
+        if let Err(error) = self.keep_notes(set, before) {
             for (launch, _) in taken {
                 self.failed(&launch.lease, Fault::node("fence file")(io::Error::new(error.kind(), error.to_string())));
             }
@@ -242,12 +272,7 @@ impl Launcher {
         if let Some(why) = environment::fault(&launch.body) {
             return Err(Fault { node: false, why });
         }
-        let lease = &launch.lease;
-        if self.attempts.dir(lease.token).try_exists().map_err(Fault::node("attempts' directory"))? {
-            return Err(Fault { node: true, why: Refusal::StartedBefore { token: lease.token }.to_string() });
-        }
-        self.fence.check(lease.token, &lease.gpu_uuids).map_err(|why| Fault { node: true, why: why.to_string() })?;
-        if let Some(why) = self.setup.devices.missing(lease) {
+        if let Some(why) = self.setup.devices.missing(&launch.lease) {
             return Err(Fault { node: true, why });
         }
         self.setup.accounts.of_job(&launch.body.user).map_err(|refusal| match refusal {
@@ -466,6 +491,7 @@ impl Launcher {
     fn forget(&mut self, tokens: Vec<u64>) {
         for token in &tokens {
             self.fence.forget(*token);
+            self.expected.remove(token);
             self.inputs.forget(*token);
             self.cpus.give_back(*token);
             self.ports_of.remove(token);

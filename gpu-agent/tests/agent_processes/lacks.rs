@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use proto::v1::{DesiredLease, JobBody, report_item::What};
 
 use crate::leader::{Leader, State, lease, said};
-use crate::site::{Site, is_root};
+use crate::site::{Site, is_root, until};
 use crate::tests;
 
 tests![
@@ -42,6 +42,10 @@ async fn a_job_is_given_back_where_its_directory_or_program_is_missing() {
         assert!(failed.why.contains("on gpu1"), "{failed:?}");
         assert!(!site.rank_dir(token, 0).exists(), "nothing was started");
     }
+    // They were entered during the look.
+    let fence = || fs::read_to_string(site.dir.path().join("fence")).unwrap_or_default();
+    let is_over = |text: String| text.contains("\"max_token\":803") && text.contains("\"live\":{}");
+    until("the fence file drops what was given back", || is_over(fence())).await;
     let named = |state: &State| (state.remark.starts_with("LACKING: ") && state.remark.contains(&cwd)).then_some(());
     leader.until("operators are told", named).await;
     fs::create_dir(&cwd).unwrap();

@@ -1,6 +1,6 @@
 //! Starts an agent: finds its machine, takes over the attempts of the agent before it, and starts its threads and watches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc as blocking};
@@ -284,6 +284,7 @@ impl Agent {
             events: self.senders.events.clone(),
             runtime: self.lane.handle.clone(),
             ports_of: BTreeMap::new(),
+            expected: BTreeSet::new(),
             ended,
             files: self.files.clone(),
             membership: self.identity.membership.clone(),

@@ -36,9 +36,11 @@ impl Agent {
         let newest = launches.iter().map(|launch| launch.lease.token).max();
         self.max_token = self.max_token.max(newest.unwrap_or(0));
         let given = Instant::now();
+        let mut leases = Vec::new();
         for launch in launches {
             let (lease, body) = (&launch.lease, &launch.body);
             let waits = self.turnover.begins(lease.token, &body.user, &lease.gpu_uuids);
+            leases.extend((!waits).then(|| lease.clone()));
             let at = (self.core.node_id(), lease.token);
             let (turnover, told) = (self.turnover.clone(), self.senders.held_up.clone());
             let (needs, client) = (self.needs.clone(), self.client.clone());
@@ -55,6 +57,8 @@ impl Agent {
                 let _ = told.send(HeldUp { set, launch, refusal });
             });
         }
+        // Their launches are ordered by this same thread, and so come later.
+        let _ = self.orders.send(Order::Expect { set, leases });
     }
 
     fn order(&self, set: (u32, u64), launches: Vec<Launch>) -> Result<(), Error> {
