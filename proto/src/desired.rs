@@ -15,7 +15,9 @@ impl Mirror {
             What::Changes(changes) => apply(self.0.as_mut().filter(|set| set.index == changes.since)?, changes),
             other => return Some(other),
         }
-        self.0.clone().map(What::Desired)
+        let set = self.0.as_mut()?;
+        let bodies = std::mem::take(&mut set.bodies);
+        Some(What::Desired(Desired { bodies, ..set.clone() }))
     }
 }
 
@@ -28,7 +30,7 @@ fn apply(set: &mut Desired, changes: DesiredChanges) {
     set.leases.sort_by_key(|lease| lease.token);
     set.begun.retain(|token| touched.binary_search(token).is_err());
     set.begun.extend(changes.begun);
-    set.index = changes.index;
+    (set.index, set.bodies) = (changes.index, changes.bodies);
 }
 
 #[cfg(test)]
@@ -44,5 +46,16 @@ mod tests {
         assert_eq!(mirror.whole(changes(4)), None);
         let whole = Desired { index: 9, begun: vec![3], ..Default::default() };
         assert_eq!(mirror.whole(changes(5)), Some(What::Desired(whole)));
+    }
+
+    #[test]
+    fn bodies_are_passed_on_once() {
+        let mut mirror = Mirror::default();
+        mirror.whole(What::Desired(Desired::default()));
+        for bodies in [vec![crate::v1::JobBody { job_id: 4, ..Default::default() }], Vec::new()] {
+            let changes = DesiredChanges { bodies: bodies.clone(), ..Default::default() };
+            let whole = Desired { bodies, ..Default::default() };
+            assert_eq!(mirror.whole(What::Changes(changes)), Some(What::Desired(whole)));
+        }
     }
 }

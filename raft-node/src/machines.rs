@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use proto::{error, reason, v1};
-use statemachine::{JobId, MachineKey, NodeId, State};
+use statemachine::{JobId, MachineKey, NodeId, State, Token};
 use tonic::{Request, Status};
 use trust::Met;
 
@@ -53,6 +53,12 @@ impl CallingMachine {
     pub(crate) fn check(&self, state: &State, node: NodeId) -> Result<(), Status> {
         let wrong = self.corrected(state, node, 0);
         wrong.map_or(Ok(()), |wrong| Err(error::refusal(reason::EPOCH_STALE, wrong.reason)))
+    }
+
+    /// Whether the lease is placed on this machine, as far as it has a key.
+    pub(crate) fn holds(&self, state: &State, token: Token) -> bool {
+        let alloc = || state.allocs.get(state.index.node_by_key.get(&self.key)?);
+        self.key == MachineKey::NONE || alloc().is_some_and(|alloc| alloc.leases.binary_search(&token).is_ok())
     }
 
     /// The jobs whose commands and variables the machine may read: those that are placed there. `None`: all.

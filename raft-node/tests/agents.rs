@@ -96,32 +96,35 @@ impl Agent {
 }
 
 impl Session {
-    /// The next desired set.
-    async fn desired(&mut self) -> Desired {
+    /// The next message that `wanted` takes.
+    async fn next<T>(&mut self, what: &str, wanted: impl Fn(leader_message::What) -> Option<T>) -> T {
         let next = async {
             loop {
                 let message = self.from_leader.next().await.expect("the stream goes on").expect("it speaks");
-                if let Some(leader_message::What::Desired(set)) = message.what {
-                    return set;
+                if let Some(found) = message.what.and_then(&wanted) {
+                    return found;
                 }
             }
         };
-        tokio::time::timeout(SOON, next).await.expect("a desired set within time")
+        tokio::time::timeout(SOON, next).await.unwrap_or_else(|_| panic!("no {what} within time"))
+    }
+
+    async fn desired(&mut self) -> Desired {
+        self.next("desired set", |what| if let leader_message::What::Desired(set) = what { Some(set) } else { None })
+            .await
+    }
+
+    async fn changes(&mut self) -> v1::DesiredChanges {
+        self.next("change", |what| if let leader_message::What::Changes(new) = what { Some(new) } else { None }).await
     }
 
     /// The acknowledgement of this heartbeat.
     pub async fn acknowledged(&mut self, heartbeat: u64) -> HeartbeatAck {
-        let next = async {
-            loop {
-                let message = self.from_leader.next().await.expect("the stream goes on").expect("it speaks");
-                if let Some(leader_message::What::Ack(ack)) = message.what
-                    && ack.heartbeat == heartbeat
-                {
-                    return ack;
-                }
-            }
+        let wanted = |what| match what {
+            leader_message::What::Ack(ack) if ack.heartbeat == heartbeat => Some(ack),
+            _ => None,
         };
-        tokio::time::timeout(SOON, next).await.expect("an acknowledgement within time")
+        self.next("acknowledgement", wanted).await
     }
 }
 
@@ -335,6 +338,30 @@ async fn a_late_old_stream_of_an_agent_does_not_keep_the_place_of_its_newer_one(
     let set = new.desired().await;
     assert_eq!(set.leases.iter().map(|lease| lease.job_id).collect::<Vec<_>>(), [job.0], "{set:?}");
     drop((old, new));
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_small_body_comes_with_its_lease_and_a_large_one_does_not() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let running = cluster(&dir).await;
+    let mut agent = Agent::register(&running).await;
+    let mut session = agent.connect().await;
+    session.out.send(AgentMessage { takes_changes: true, ..agent.beat(1) }).await.expect("sent");
+    session.desired().await;
+    let mut jobs = JobsClient::connect(format!("http://{}", running.api_addr)).await.expect("it listens");
+    for (bytes, comes_along) in [(100, true), (20_000, false)] {
+        let argv = vec!["echo".to_owned(), "x".repeat(bytes)];
+        let body = Some(v1::Body { argv: argv.clone(), ..Default::default() });
+        let job = Some(v1::JobSpec { body, ..Default::default() });
+        let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+        let job_id = jobs.submit_job(submit).await.expect("accepted").into_inner().job_id;
+        let changes = session.changes().await;
+        assert_eq!(changes.leases.iter().map(|lease| lease.job_id).collect::<Vec<_>>(), [job_id]);
+        let bodies: Vec<_> = changes.bodies.into_iter().map(|body| (body.job_id, body.argv)).collect();
+        assert_eq!(bodies, Vec::from_iter(comes_along.then_some((job_id, argv))));
+    }
+    drop(session);
     running.stop().await;
 }
 

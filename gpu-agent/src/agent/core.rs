@@ -428,6 +428,7 @@ impl Core {
         let ours = set.epoch == self.epoch && set.cluster_id == self.cluster_id;
         if newer && ours && self.serves() {
             self.seen = (set.incarnation, set.index);
+            self.bodies.extend(set.bodies.into_iter().map(|body| (body.job_id, body)));
             self.bodies.retain(|job, _| set.leases.iter().any(|lease| lease.job_id == *job));
             for lease in &set.leases {
                 self.learn(lease);

@@ -33,7 +33,7 @@ fn desired_of(generation: u32, epoch: u64, index: u64, leases: Vec<v1::DesiredLe
 }
 
 fn set_of(generation: u32, epoch: u64, index: u64, leases: Vec<v1::DesiredLease>) -> v1::Desired {
-    v1::Desired { cluster_id: CLUSTER.into(), incarnation: generation, epoch, index, leases, begun: Vec::new() }
+    v1::Desired { cluster_id: CLUSTER.into(), incarnation: generation, epoch, index, leases, ..Default::default() }
 }
 
 fn desired(index: u64, leases: Vec<v1::DesiredLease>) -> Event {
@@ -206,6 +206,14 @@ fn an_attempt_that_began_here_and_is_not_known_is_not_started_again() {
     let mut actions = core.step(registered(2), 1_200);
     actions.extend(core.step(Event::Bodies(vec![body(7)]), 1_200));
     assert!(launches(&actions).is_empty() && registers(&actions).is_none(), "{actions:?}");
+}
+
+#[test]
+fn a_body_that_comes_with_its_lease_is_not_fetched() {
+    let set = v1::Desired { bodies: vec![body(7), body(9)], ..set_of(1, 1, 5, vec![lease(7), lease(8)]) };
+    let actions = core().step(message(What::Desired(set)), 1_000);
+    assert_eq!(launches(&actions).iter().map(|launch| &launch.body).collect::<Vec<_>>(), [&body(7)]);
+    assert!(actions.contains(&Action::Fetch(vec![8])), "{actions:?}");
 }
 
 #[test]

@@ -327,6 +327,7 @@ impl Leader {
             let state = self.state();
             v1::Desired {
                 begun: Vec::new(),
+                bodies: Vec::new(),
                 cluster_id: CLUSTER.into(),
                 incarnation: state.generation.max(1),
                 epoch: *epoch,

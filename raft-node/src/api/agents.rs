@@ -21,6 +21,8 @@ use crate::machines::CallingMachine;
 
 /// Messages that may wait in a stream for its transport.
 const STREAM_BUFFER: usize = 4;
+/// Most jobs whose bodies go along with a change, and most bytes of one: heartbeats are answered on the same stream.
+const BODIES_ALONG: (usize, usize) = (8, 8 << 10);
 
 #[tonic::async_trait]
 impl v1::agents_server::Agents for Api {
@@ -77,7 +79,7 @@ impl v1::agents_server::Agents for Api {
         let (link, end) = Link::new();
         let machine = CallingMachine::behind(&request);
         tokio::spawn(listen(context.clone(), machine, request.into_inner(), link, out.clone()));
-        tokio::spawn(speak(self.clone(), context, end, out));
+        tokio::spawn(speak(self.clone(), context, machine, end, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -189,6 +191,17 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
     })
 }
 
+/// The small bodies of the first jobs that the change lets start.
+fn bodies_along(state: &State, machine: &CallingMachine, changes: &v1::DesiredChanges) -> Vec<v1::JobBody> {
+    let (most, bytes) = BODIES_ALONG;
+    let is_new = |lease: &&v1::DesiredLease| lease.stop.is_empty() && !changes.begun.contains(&lease.token);
+    let leases = changes.leases.iter().filter(is_new).take(most);
+    let jobs = leases.filter(|lease| machine.holds(state, Token(lease.token))).map(|lease| JobId(lease.job_id));
+    jobs.filter(|id| state.body(*id).is_some_and(|body| body.size() <= bytes))
+        .filter_map(|id| body_of(state, id))
+        .collect()
+}
+
 impl Api {
     fn present_time(&self, context: &LeaderContext) -> Present {
         Present { level: self.replica.level(), real_ms: self.replica.real_ms(&context.leadership) }
@@ -251,6 +264,7 @@ async fn listen(
 async fn speak(
     api: Api,
     context: Arc<LeaderContext>,
+    machine: CallingMachine,
     mut end: LinkEnd,
     out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,
 ) {
@@ -268,6 +282,9 @@ async fn speak(
                 None => return,
             },
         };
+        if let v1::leader_message::What::Changes(changes) = &mut what {
+            changes.bodies = context.replica.look(|state| bodies_along(state, &machine, changes));
+        }
         if let v1::leader_message::What::Ack(ack) = &mut what {
             ack.wall_unix_ms = context.replica.wall_ms(&context.leadership);
             context.certificates.tell(ack);

@@ -23,6 +23,7 @@ pub fn desired(state: &State, id: NodeId, ending: impl Fn(Token) -> bool) -> Opt
         index: state.meta.applied.index,
         leases,
         begun: tokens.iter().filter(|token| has_begun(state, id, **token)).map(|token| token.0).collect(),
+        bodies: Vec::new(),
     })
 }
 

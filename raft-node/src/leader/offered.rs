@@ -76,6 +76,7 @@ impl Offered {
                 leases: unsent.iter().filter_map(|token| self.leases.get(token).cloned()).collect(),
                 gone: unsent.iter().copied().filter(|token| !self.leases.contains_key(token)).collect(),
                 begun: unsent.iter().copied().filter(|token| self.begun.contains(token)).collect(),
+                bodies: Vec::new(),
             }),
             None => What::Desired(v1::Desired {
                 leases: self.leases.values().cloned().collect(),
