@@ -50,7 +50,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("rpcs.rs"), list(&rpcs)?)?;
     let generated = tonic_prost_build::configure().bytes(".ares.v1").bytes(".etcdserverpb").bytes(".mvccpb");
-    generated.compile_fds(descriptors)?;
+    generated.codec_path("crate::codec::Codec").compile_fds(descriptors)?;
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 
 pub mod abroad;
 pub mod client;
+mod codec;
 pub mod days;
 pub mod desired;
 pub mod devices;
