@@ -35,15 +35,22 @@ struct Answers {
 
 type Facts = (Table<NodeId, Versioned<Node>>, u64);
 
+/// What is read of a job in place. Apply waits for each look, so answers are searched outside.
+pub struct Question {
+    job: JobId,
+    asked: Asked,
+    now: Facts,
+}
+
+impl Question {
+    pub fn of(state: &State, id: JobId, job: &Job) -> Self {
+        Self { job: id, asked: asked(job), now: facts(state) }
+    }
+}
+
 impl Hopeless {
     /// Empty if the job can run, is over, or nothing is known.
-    pub fn why(&self, replica: &Replica, job: JobId) -> String {
-        // Apply waits for each look, so answers are searched outside.
-        let asked = replica.look(|state| {
-            let job = &state.jobs.get(&job)?.value;
-            Some((asked(job), facts(state)))
-        });
-        let Some((asked, now)) = asked else { return String::new() };
+    pub fn why(&self, replica: &Replica, Question { job, asked, now }: Question) -> String {
         if let Some(told) = self.known(&asked, &now) {
             return told;
         }

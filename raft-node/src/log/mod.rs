@@ -108,7 +108,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             segment_bytes: 16 << 20,
-            tail_bytes: 64 << 20,
+            tail_bytes: 16 << 20,
             reserve_bytes: 16 << 20,
             mark_after: Duration::from_millis(50),
             look_every: Duration::from_secs(5),

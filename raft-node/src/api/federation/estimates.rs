@@ -10,6 +10,7 @@ use tonic::Status;
 
 use super::links::{BRIEF, Link};
 use super::partners::{GUEST, stand_in};
+use crate::api::hopeless::Question;
 use crate::api::{Api, spec};
 
 /// Partners that a person's question about one job goes to.
@@ -55,13 +56,16 @@ pub(super) async fn ask(link: Link, needs: v1::EstimateRequest) -> v1::StartElse
 impl Api {
     /// Why a job can't run on the machines that there are, here and where it may go; empty if it can, or nothing is known.
     pub(in crate::api) fn hopeless(&self, id: JobId) -> String {
-        let leaver = self.replica.look(|state| {
+        let seen = self.replica.look(|state| {
             let job = &state.jobs.get(&id)?.value;
-            let abroad = job.spec.abroad()?.clone();
-            let types = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned());
-            Some((abroad, u64::from(job.spec.shape.gpus()), types.collect::<Vec<_>>(), job.holds.elsewhere))
+            let leaver = job.spec.abroad().map(|abroad| {
+                let types = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned());
+                (abroad.clone(), u64::from(job.spec.shape.gpus()), types.collect::<Vec<_>>(), job.holds.elsewhere)
+            });
+            Some((Question::of(state, id, job), leaver))
         });
-        let here = self.hopeless.why(&self.replica, id);
+        let Some((question, leaver)) = seen else { return String::new() };
+        let here = self.hopeless.why(&self.replica, question);
         let Some((abroad, gpus, types, must_leave)) = leaver else { return here };
         if here.is_empty() && !must_leave {
             return here;
