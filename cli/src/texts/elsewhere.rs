@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use proto::{Client, v1};
 
+use super::silence::Silent;
 use super::why::row;
 use crate::output::visible;
 use crate::words::{span, to_come};
@@ -49,12 +50,18 @@ pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
     asked.starts.iter().map(line).chain(rule).collect()
 }
 
+/// Silent partners by name, and for how many ms if they were ever heard. Empty if the leader does not answer.
+pub async fn silent_partners(client: &Client) -> Silent {
+    let listed = tokio::time::timeout(PATIENCE, client.list_clusters(v1::ListClustersRequest {})).await;
+    let clusters = listed.ok().and_then(Result::ok).unwrap_or_default().clusters;
+    let silent = clusters.into_iter().filter(|known| known.state == "SILENT");
+    silent.filter_map(|known| Some((known.summary?.name, known.heard_ms))).collect()
+}
+
 /// For a lent job whose partner is not heard, or was restored: what is shown of it may be out of date.
 pub async fn doubt(client: &Client, job: &v1::Job) -> Option<String> {
     let v1::Lent { cluster: name, is_unsure, .. } = job.lent.as_ref()?;
-    let listed = tokio::time::timeout(PATIENCE, client.list_clusters(v1::ListClustersRequest {})).await.ok()?.ok()?;
-    let is_it = |known: &v1::KnownCluster| known.summary.as_ref().is_some_and(|summary| summary.name == *name);
-    let Some(known) = listed.clusters.into_iter().find(is_it).filter(|known| known.state == "SILENT") else {
+    let Some(heard_ms) = silent_partners(client).await.remove(name) else {
         return is_unsure.then(|| {
             format!(
                 "{name} was restored from a copy. Unless the job runs on there, it comes back or is cancelled once the longest \
@@ -62,7 +69,7 @@ pub async fn doubt(client: &Client, job: &v1::Job) -> Option<String> {
             )
         });
     };
-    let since = known.heard_ms.map(|ms| format!(" for {}", span(ms as i64))).unwrap_or_default();
+    let since = heard_ms.map(|ms| format!(" for {}", span(ms as i64))).unwrap_or_default();
     let then = match job.spec.as_ref().and_then(|spec| spec.abroad.as_ref()).map_or(0, |it| it.return_after_ms) {
         0 => format!("If it is gone for ever: ares clusters write-off {name}"),
         ms => format!("The job comes back after {} of that", span(ms as i64)),

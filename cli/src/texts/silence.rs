@@ -4,15 +4,25 @@ use std::collections::BTreeMap;
 
 use proto::{Client, v1};
 
+use super::elsewhere::silent_partners;
 use crate::connect::calls::machines_of;
 use crate::words::span;
 
 /// Silent machines, and for how many ms, if the answering replica knows.
 pub type Silent = BTreeMap<String, Option<u64>>;
 
-/// The silent machines among those of these jobs.
+/// The silent machines among those of these jobs. All machines of a silent partner are.
 pub async fn machines(client: &Client, jobs: &[v1::Job]) -> Silent {
-    silent(&machines_of(client, jobs).await)
+    let mut silent = silent(&machines_of(client, jobs).await);
+    if jobs.iter().any(|job| job.lent.is_some() && !job.parts.is_empty()) {
+        silent.extend(of_partners(jobs, &silent_partners(client).await));
+    }
+    silent
+}
+
+fn of_partners(jobs: &[v1::Job], partners: &Silent) -> Silent {
+    let unheard = jobs.iter().filter_map(|job| Some((job, *partners.get(&job.lent.as_ref()?.cluster)?)));
+    unheard.flat_map(|(job, heard_ms)| job.parts.iter().map(move |part| (part.node.clone(), heard_ms))).collect()
 }
 
 fn silent(nodes: &[v1::Node]) -> Silent {
@@ -53,4 +63,21 @@ fn told(job: &v1::Job, silent: &Silent) -> Vec<String> {
         ))
     };
     job.parts.iter().filter(|part| part.state != "RELEASED").filter_map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_machines_of_a_silent_partner_are_marked_and_those_of_another_one_are_not() {
+        let lent_to = |cluster: &str| v1::Job {
+            lent: Some(v1::Lent { cluster: cluster.to_owned(), ..Default::default() }),
+            parts: vec![v1::PlacedPart { node: format!("{cluster}/n1"), ..Default::default() }],
+            ..Default::default()
+        };
+        let jobs = [lent_to("berlin"), lent_to("paris")];
+        let silent = of_partners(&jobs, &[("berlin".to_owned(), Some(20_000))].into());
+        assert_eq!(jobs.map(|job| marked(&job, &silent)), ["berlin/n1 (silent)", "paris/n1"]);
+    }
 }
