@@ -16,6 +16,26 @@ def floor_per_s(count):
     return count / (time.monotonic() - began)
 
 
+# It prints its progress, so the time is the last word. The library looks for the end once a second.
+HYPERQUEUE = """
+import sys, time, hyperqueue, hyperqueue.cluster
+with hyperqueue.LocalCluster() as cluster:
+    cluster.start_worker(hyperqueue.cluster.WorkerConfig(cores=2))
+    client, began, job = cluster.client(), time.monotonic(), hyperqueue.Job()
+    for _ in range(int(sys.argv[1])):
+        job.program(["true"], stdout=None, stderr=None)
+    client.wait_for_jobs([client.submit(job)])
+    print("", time.monotonic() - began, flush=True)
+"""
+
+
+def hyperqueue_per_s(python, count, directory):
+    ran = subprocess.run([python, "-c", HYPERQUEUE, str(count)], cwd=directory, capture_output=True, text=True)
+    if ran.returncode != 0:
+        sys.exit(f"HyperQueue did not run: {ran.stderr[-1_000:]}")
+    return count / float(ran.stdout.split()[-1])
+
+
 def tasks(options):
     with Cluster(agents=options.machines or 1) as cluster:
         count = options.jobs or 2_000
@@ -28,5 +48,7 @@ def tasks(options):
                 sys.exit("not all tasks succeeded")
             per_s = count / (time.monotonic() - began)
             whole, replicas, agents = (round((after - was) * 1e3 / count, 2) for after, was in zip(used(), before))
+            peer = options.hyperqueue and hyperqueue_per_s(options.hyperqueue, count, cluster.dir)
+            beside = {"hyperqueue_per_s": round(peer), "ratio": round(per_s / peer, 2)} if peer else {}
             say(figure="tasks", tasks=count, machines=len(cluster.agents), per_s=round(per_s), floor_per_s=round(floor), cpu_ms=whole,
-                replicas_cpu_ms=replicas, agents_cpu_ms=agents)
+                replicas_cpu_ms=replicas, agents_cpu_ms=agents, **beside)

@@ -347,7 +347,7 @@ async fn all_jobs(client: &Client) -> Result<BTreeSet<u64>, Failure> {
     }
 }
 
-/// Submits `true` repeatedly and waits for RUNNING each time, so the latency includes the agent's report.
+/// Submits `true` repeatedly, each when the last one has ended. The time until RUNNING includes the agent's report.
 fn start(global: &Global, jobs: usize) -> Outcome {
     let named = servers(global)?;
     let latency_us = runtime()?.block_on(async {
@@ -362,8 +362,12 @@ fn start(global: &Global, jobs: usize) -> Outcome {
             let request =
                 v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job), user: USER.to_owned() };
             let id = client.submit_job(request).await?.job_id;
-            wait_for_start(&mut states, &format!("/state/{id}")).await?;
+            let key = format!("/state/{id}");
+            let state = next_state(&mut states, &key, &["PENDING", "STARTING"]).await?;
             latency_us.saturating_record(began.elapsed().as_micros() as u64);
+            if state == "RUNNING" {
+                next_state(&mut states, &key, &["RUNNING"]).await?;
+            }
         }
         Ok::<_, Failure>(latency_us)
     })?;
@@ -376,18 +380,26 @@ fn start(global: &Global, jobs: usize) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn wait_for_start(states: &mut tonic::Streaming<v1::WatchReply>, key: &str) -> Result<(), Failure> {
+/// Waits until the job has another state than these, and returns it.
+async fn next_state(
+    states: &mut tonic::Streaming<v1::WatchReply>,
+    key: &str,
+    before: &[&str],
+) -> Result<String, Failure> {
     use tokio_stream::StreamExt;
     let patience = Duration::from_secs(30);
-    let running = |event: &v1::KeyEvent| {
+    let other = |event: &v1::KeyEvent| {
         let state = serde_json::from_str::<Value>(&event.value).unwrap_or_default();
         let word = state["state"].as_str().unwrap_or_default();
-        event.key == key && !matches!(word, "PENDING" | "STARTING")
+        (event.key == key && !before.contains(&word)).then(|| word.to_owned())
     };
     loop {
         match tokio::time::timeout(patience, states.next()).await {
-            Ok(Some(Ok(reply))) if reply.events.iter().any(running) => return Ok(()),
-            Ok(Some(Ok(_))) => {}
+            Ok(Some(Ok(reply))) => {
+                if let Some(state) = reply.events.iter().find_map(other) {
+                    return Ok(state);
+                }
+            }
             Ok(Some(Err(status))) => return Err(proto::Error::from(proto::Failure::from(status)).into()),
             Ok(None) => return Err(Failure::new(FAILURE, "the watch ended")),
             Err(_) => return Err(Failure::new(FAILURE, format!("no job ran within {} s", patience.as_secs()))),
