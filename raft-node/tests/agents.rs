@@ -353,7 +353,8 @@ async fn a_small_body_comes_with_its_lease_and_a_large_one_does_not() {
     for (bytes, comes_along) in [(100, true), (20_000, false)] {
         let argv = vec!["echo".to_owned(), "x".repeat(bytes)];
         let body = Some(v1::Body { argv: argv.clone(), ..Default::default() });
-        let job = Some(v1::JobSpec { body, ..Default::default() });
+        let shape = Some(v1::Shape { mem_mib_per_rank: 100, ..Default::default() });
+        let job = Some(v1::JobSpec { body, shape, ..Default::default() });
         let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
         let job_id = jobs.submit_job(submit).await.expect("accepted").into_inner().job_id;
         let changes = session.changes().await;
