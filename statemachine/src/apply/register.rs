@@ -6,8 +6,10 @@
 //! | listed running | kept, in the new epoch |
 //! | listed finished | its exits and release are recorded as by a report |
 //! | listed dead, or the machine has booted since | released; LOST unless all ranks had exited |
-//! | not listed, only Held, same fence file, not left out before | kept for the new agent, which may still start it; PREEMPTED if it is from before a restore |
+//! | not listed, only Held, same fence file, not left out before | kept for the new agent, which may still start it |
 //! | anything else | LOST; its GPUs stay taken until silence or an operator frees them |
+//!
+//! An attempt from before a restore is PREEMPTED if its part here has not started.
 //!
 //! A running attempt without a live lease is an orphan: its GPUs stay taken and its job on hold until it is gone.
 //!
@@ -498,6 +500,9 @@ fn reconcile(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode, id: 
         state.change_job(ctx, job, |state, ctx| {
             if let Some(started) = running.get(&token) {
                 keep(state, token, id, *started);
+                if !started {
+                    give_up_restored(state, ctx, token);
+                }
             } else if let Some(part) = finished.get(&token) {
                 report::exited(state, ctx, token, id, &part.exits);
                 state.consume(token, part.consumed);
@@ -522,6 +527,15 @@ fn keep(state: &mut State, token: Token, node: NodeId, started: bool) {
     report::advance_part(state, token, node, to);
 }
 
+/// An attempt of a copy must not start after the restore: the old cluster may have run a later one.
+fn give_up_restored(state: &mut State, ctx: &mut Ctx<'_>, token: Token) {
+    let is_starting = state.leases.get(&token).is_some_and(|lease| lease.value.started_ms.is_none());
+    if state.meta.level >= 2 && token.generation() < state.meta.generation && is_starting {
+        // An earlier verdict stands.
+        let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, "the cluster was restored from a copy"));
+    }
+}
+
 /// The agent does not know the part, so its processes, if there are any, end at their lease's deadline.
 ///
 /// A part that is still Held may yet start, unless the fence file is new and can't tell whether it did. It moves to the
@@ -537,12 +551,7 @@ fn leave_to_silence(state: &mut State, ctx: &mut Ctx<'_>, token: Token, node: No
     let was_left = state.meta.level >= 2 && lease.value.verdict.is_some() && part.epoch + 1 < epoch;
     if part.state == PartState::Held && !fence_new && !was_left {
         report::advance_part(state, token, node, PartState::Held);
-        if state.meta.level >= 2 && token.generation() < state.meta.generation {
-            // The old cluster may have run a later attempt since the copy. An earlier verdict stands.
-            let _ =
-                state.decide(ctx, token, Ruling::new(VerdictKind::Preempted, "the cluster was restored from a copy"));
-        }
-        return;
+        return give_up_restored(state, ctx, token);
     }
     let text = format!("{} registered without the attempt", state.node_name(node));
     // An earlier verdict stands.

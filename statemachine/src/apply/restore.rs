@@ -12,8 +12,8 @@
 //! | lent jobs to partners, or run theirs | rules 5 and 6 of `loans` |
 //! | given locks to other clients | every session ends: a lock must be acquired again, with a new token |
 //!
-//! Leases in the backup stay: the agent reports whether they run, ended or are dead, or falls silent. One that it does not
-//! know is never started. A running attempt that the backup does not know is an orphan, and is killed (`register`).
+//! Leases in the backup stay: the agent reports whether they run, ended or are dead, or falls silent. One that has not
+//! started never does. A running attempt that the backup does not know is an orphan, and is killed (`register`).
 //!
 //! The hold ends with time, or by `Release`. It does not end when all machines of the backup are back, since a machine
 //! that joined after the backup may run an attempt too.

@@ -219,6 +219,24 @@ fn an_attempt_that_had_not_started_in_the_backup_goes_on_if_it_runs_and_else_nev
     assert_eq!(world.place(never_began, &[node]).expect("it waits again").generation(), 1);
 }
 
+/// No lease ends a pull, so its agent may still list an attempt that the old cluster gave up long ago.
+#[test]
+fn an_attempt_of_the_backup_that_still_waits_for_its_image_never_starts() {
+    let mut world = World::new();
+    let n1 = machine("n1", 1, 2);
+    let (node, _) = world.register(n1.clone());
+    let id = world.submit(one_gpu());
+    let token = world.place(id, &[node]).expect("it fits");
+    let pulls = RunningPart { started: false, ..running_part(token, id, &n1) };
+    let pulls = RegisterNode { running: vec![pulls], max_token: token, ..n1 };
+    let verdict = |world: &World| world.state.leases.get(&token).unwrap().value.verdict.as_ref().map(|it| it.kind);
+    world.register(pulls.clone());
+    assert_eq!(verdict(&world), None, "a new agent alone ends nothing");
+    restore(&mut world, 1);
+    world.register(pulls);
+    assert_eq!(verdict(&world), Some(VerdictKind::Preempted));
+}
+
 #[test]
 fn locks_are_had_again_with_a_token_of_the_new_generation() {
     let mut world = World::new();
