@@ -1,5 +1,5 @@
 //! Memory for a fork that lives only a moment. mimalloc has a page for each size of block, and a fork copies each one that it
-//! writes to: a shim took seventy page faults for that. Here all blocks lie side by side, until the region is used up.
+//! writes to, at a page fault each. Here all blocks lie side by side, until the region is used up.
 
 use std::alloc::Layout;
 use std::cell::UnsafeCell;
