@@ -210,20 +210,26 @@ fn entries_in_files_that_another_program_empties_are_left_behind() {
     // A file that is made meanwhile has another name at first.
     let emptied = names.iter().filter_map(|path| std::fs::File::options().write(true).open(path).ok()?.set_len(0).ok());
     assert!(emptied.count() > 3);
+    // A look between two of the files tells of a part only, and may leave the log in a file that is emptied next.
     let emptied = log.emptied();
-    wait_until(|| emptied.borrow().is_some());
-    let lost = emptied.borrow().expect("waited for");
-    assert!(lost >= 99, "{lost}");
+    wait_until(|| *emptied.borrow() == Some(99) && newest_segment_has_data(dir.path()));
     append(&log, records(100..120, 1, 100));
 
-    durably(|done| log.purge(id(lost, 1), done)).expect("purge");
+    durably(|done| log.purge(id(99, 1), done)).expect("purge");
     wait_until(|| emptied.borrow().is_none());
     let copied = copy(dir.path());
     let again = open(copied.path(), &options);
-    assert_eq!(all(&again.reader()), records(lost + 1..120, 1, 100));
+    assert_eq!(all(&again.reader()), records(100..120, 1, 100));
     assert_eq!(again.reader().vote().map(|vote| vote.term), Some(3));
 }
 
+fn newest_segment_has_data(dir: &Path) -> bool {
+    let names = std::fs::read_dir(dir).expect("there").flatten().map(|entry| entry.path());
+    let newest = names.filter(|path| path.extension().is_some_and(|it| it == "log")).max();
+    newest.and_then(|path| std::fs::read(path).ok()).is_some_and(|bytes| bytes.first().is_some_and(|byte| *byte != 0))
+}
+
+#[track_caller]
 fn wait_until(holds: impl Fn() -> bool) {
     assert!((0..2000).any(|_| holds() || {
         std::thread::sleep(Duration::from_millis(5));
