@@ -40,10 +40,11 @@ def load(cluster, *args):
 def of_size(machines):
     with Cluster(agents=0) as cluster:
         fleet = Fleet(cluster, machines)
+        figures = {"join_cpu_s": round(sum(cluster.cpu_all_s()), 1)}
         began = time.monotonic()
         cluster.ares("submit", "--array", f"1-{machines}", "--gpus", "8", "--lease-ttl", LEASE, "--", "sleep", "1d")
         cluster.until(lambda: fleet.census["running"] == machines, "a job on each machine", within=300)
-        figures = {"start_all_s": round(time.monotonic() - began, 1)}
+        figures["start_all_s"] = round(time.monotonic() - began, 1)
         load(cluster, "--clients", "8", "--batch", "50", "--seconds", "600", "--jobs", str(10 * machines))
         last = cluster.ares("submit", "--gpus", "8", "--", "true")
         time.sleep(5)
@@ -55,6 +56,7 @@ def of_size(machines):
         figures["nodes_s"] = seconds_of(cluster, "nodes")
         figures["queue_s"] = seconds_of(cluster, "queue")
         figures["why_s"] = seconds_of(cluster, "why", str(last))
+        figures["submit_s"] = seconds_of(cluster, "submit", "--gpus", "8", "--", "true")
         revision = cluster.ares("get", f"/state/{cluster.ares('submit', '--hold', '--', 'true')}")[0]["mod_revision"]
         figures["watch_s"] = seconds_of(cluster, "watch", "/state/", "--prefix", "--from", str(revision), "--count", "1")
         most_kib = max(map(rss_kib, cluster.replicas.values()))

@@ -302,6 +302,10 @@ impl State {
         }
         let mut gpus = BTreeSet::new();
         for (id, node) in self.nodes.iter() {
+            let of_class = self.classes.get(&node.value.class).map(|class| usize::from(class.gpus));
+            must(of_class == Some(node.value.gpus.len()), "class_fits", || {
+                format!("node {id} has {} GPUs, its class {of_class:?}", node.value.gpus.len())
+            })?;
             for gpu in node.value.gpus.iter().filter(|gpu| gpu.is_present()) {
                 must(gpus.insert(gpu.uuid), "gpu_in_one_lease", || {
                     format!("a GPU of node {id} is on another node too")

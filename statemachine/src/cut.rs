@@ -149,7 +149,28 @@ impl State {
 
     /// The fewest machines over which an open shape can be cut; `None` if it can't.
     pub fn fewest_nodes(&self, spec: &JobSpec) -> Option<u32> {
-        fewest(&self.groups(spec), &spec.shape)
+        if self.fits_one_machine(spec) { Some(1) } else { fewest(&self.groups(spec), &spec.shape) }
+    }
+
+    /// Whether a present machine can hold an open shape in its smallest size. Each submission asks this, so the search ends at the
+    /// first such machine, and does not begin if no class of machines has so many GPUs.
+    pub(crate) fn fits_one_machine(&self, spec: &JobSpec) -> bool {
+        let shape = &spec.shape;
+        let holds = |gpus: usize| {
+            let mut one = Having::default();
+            one.add(gpus, 1);
+            one.fewest(shape, most_nodes(shape, &self.meta.settings)) == Some(1)
+        };
+        let is_large = |gpus: usize| gpus >= shape.gpus() as usize && holds(gpus);
+        self.classes.iter().any(|(_, class)| is_large(class.gpus.into()))
+            && self.allowed_nodes(spec).any(|node| counts_on(node, shape).iter().any(|(_, gpus)| is_large(*gpus)))
+    }
+
+    /// The machines that the job's reservation and its selection allow.
+    fn allowed_nodes(&self, spec: &JobSpec) -> impl Iterator<Item = &Node> {
+        let window = self.reservation(spec.reservation()).map(|(_, window)| &window.nodes);
+        let within = self.nodes.iter().filter(move |(id, _)| window.is_none_or(|nodes| nodes.contains(id)));
+        within.map(|(_, node)| &node.value).filter(|node| spec.shape.allows(node))
     }
 
     /// For an open shape that can't be cut: the nearest sizes that can.
@@ -167,15 +188,11 @@ impl State {
     fn groups(&self, spec: &JobSpec) -> Vec<(u32, Having)> {
         let shape = &spec.shape;
         let most = most_nodes(shape, &self.meta.settings);
-        let window = self.reservation(spec.reservation()).map(|(_, window)| &window.nodes);
         let level = shape.topology.filter(|topology| topology.required).map(|topology| topology.level);
         let mut groups: BTreeMap<(Option<Path<'_>>, Option<GpuTypeId>), Having> = BTreeMap::new();
-        for (id, node) in self.nodes.iter() {
-            if window.is_some_and(|nodes| !nodes.contains(id)) || !shape.allows(&node.value) {
-                continue;
-            }
-            let domain = level.and_then(|level| node.value.domain(level));
-            for (gpu_type, gpus) in counts_on(&node.value, shape) {
+        for node in self.allowed_nodes(spec) {
+            let domain = level.and_then(|level| node.domain(level));
+            for (gpu_type, gpus) in counts_on(node, shape) {
                 groups.entry((domain, gpu_type)).or_default().add(gpus, 1);
             }
         }

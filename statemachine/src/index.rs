@@ -262,6 +262,7 @@ impl State {
         }
         for (id, node) in self.nodes.iter() {
             index.node_by_name.insert(node.value.name.clone(), *id);
+            index.nodes_of_machine.insert((node.value.machine_id, *id));
             if node.value.key != MachineKey::NONE {
                 index.node_by_key.insert(node.value.key, *id);
             }

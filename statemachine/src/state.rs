@@ -92,6 +92,8 @@ pub struct Index {
     /// (account or thing, machine) for each machine that lacks it.
     pub lacks: OrdSet<(String, NodeId)>,
     pub node_by_name: OrdMap<String, NodeId>,
+    /// (machine id, node): a machine has a node for each name that it had, and its clones have its id.
+    pub nodes_of_machine: OrdSet<([u8; 16], NodeId)>,
     /// The node for which a machine speaks, by its key.
     pub node_by_key: OrdMap<MachineKey, NodeId>,
     /// Of the removed machines: agents are told of them.

@@ -143,6 +143,12 @@ impl State {
         self.nodes.get(&node).map_or_else(removed, |node| &node.value.name)
     }
 
+    /// The nodes that have this machine id, in the order of their own ids.
+    pub fn nodes_of_machine(&self, machine: [u8; 16]) -> impl Iterator<Item = (NodeId, &Node)> {
+        let ids = self.index.nodes_of_machine.range((machine, NodeId(0))..=(machine, NodeId(u32::MAX)));
+        ids.filter_map(|(_, id)| Some((*id, &self.nodes.get(id)?.value)))
+    }
+
     /// The names of an attempt's machines, by rank.
     pub fn machines_of(&self, row: &AttemptRow) -> Vec<String> {
         match &row.stay {

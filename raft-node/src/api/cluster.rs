@@ -374,7 +374,8 @@ impl Api {
         };
         let reason =
             [reason, remark.clone()].into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("; ");
-        let alloc = state.allocs.get(&id).cloned().unwrap_or_default();
+        let none = Alloc::default();
+        let alloc = state.allocs.get(&id).unwrap_or(&none);
         let sum = |cores: &[u16]| cores.iter().map(|cores| u32::from(*cores)).sum::<u32>();
         v1::Node {
             id: id.0,
@@ -390,7 +391,7 @@ impl Api {
             cores_free: sum(&alloc.cores_free),
             mem_mib: node.mem_mib,
             mem_free_mib: alloc.mem_free_mib,
-            gpus: (0u8..).zip(&node.gpus).map(|(slot, gpu)| view_gpu(state, &alloc, slot, gpu)).collect(),
+            gpus: (0u8..).zip(&node.gpus).map(|(slot, gpu)| view_gpu(state, alloc, slot, gpu)).collect(),
             kill: words::kill(node.kill).to_owned(),
             cores_by_numa: node.cores_by_numa.iter().map(|cores| u32::from(*cores)).collect(),
             links: state.classes.get(&node.class).map(links),
@@ -401,7 +402,7 @@ impl Api {
             labels: node.labels.clone().into_iter().collect(),
             remark,
             enforced: node.enforced.clone().into_iter().collect(),
-            devices: node.devices.iter().map(|(of, _)| (of.to_owned(), device(node, &alloc, of))).collect(),
+            devices: node.devices.iter().map(|(of, _)| (of.to_owned(), device(node, alloc, of))).collect(),
         }
     }
 }
@@ -429,19 +430,12 @@ pub(super) fn hidden(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeI
     let is_removed = |id: &NodeId| state.nodes.get(id).is_some_and(|node| was_removed(&node.value));
     let (removed, left): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
         silent.iter().filter(empty).partition(|id| is_removed(id));
-    if left.is_empty() {
-        return removed;
-    }
-    let mut of_machine: BTreeMap<[u8; 16], Vec<(NodeId, &Node)>> = BTreeMap::new();
-    for (id, node) in state.nodes.iter() {
-        of_machine.entry(node.value.machine_id).or_default().push((*id, &node.value));
-    }
     let has_moved = |id: &NodeId| {
         let Some(old) = state.nodes.get(id).map(|node| &node.value) else { return false };
         // A cloned machine has the same machine id, but neither the GPUs nor the boot.
         let took_gpus = !old.gpus.is_empty() && old.gpus.iter().all(|gpu| gpu.health == GpuHealth::Gone);
-        of_machine[&old.machine_id].iter().any(|(other, new)| {
-            let is_newer = (new.registered_clock_ms, other) > (old.registered_clock_ms, id);
+        state.nodes_of_machine(old.machine_id).any(|(other, new)| {
+            let is_newer = (new.registered_clock_ms, other) > (old.registered_clock_ms, *id);
             is_newer && (took_gpus || is_renamed(old) || new.boot_id == old.boot_id)
         })
     };
@@ -450,13 +444,6 @@ pub(super) fn hidden(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeI
 
 /// For each [hidden] node whose machine has another name by now, the node of that name.
 pub(super) fn renamed(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeId> {
-    if hidden.is_empty() {
-        return BTreeMap::new();
-    }
-    let mut of_machine: BTreeMap<[u8; 16], Vec<(NodeId, &Node)>> = BTreeMap::new();
-    for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
-        of_machine.entry(node.value.machine_id).or_default().push((*id, &node.value));
-    }
     let present = |id: &NodeId| {
         let old = &state.nodes.get(id)?.value;
         // Clones have its machine id, too.
@@ -465,7 +452,7 @@ pub(super) fn renamed(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMap<Node
             let has_gpu = old.gpus.iter().any(|gpu| state.index.gpus.get(&gpu.uuid) == Some(id));
             is_named || has_gpu || new.boot_id == old.boot_id
         };
-        let all = of_machine.get(&old.machine_id)?;
+        let all: Vec<_> = state.nodes_of_machine(old.machine_id).filter(|(id, _)| !hidden.contains(id)).collect();
         let only = all.first().filter(|_| all.len() == 1 && is_renamed(old));
         Some((*id, all.iter().find(is_it).or(only)?.0))
     };

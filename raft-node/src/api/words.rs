@@ -8,7 +8,7 @@ use statemachine::view::ShownState;
 pub fn gpu_uuid(gpu: &Gpu) -> String {
     let kind = if gpu.gpu_type.is_slice() { "MIG-" } else { "GPU-" };
     let mut digits = uuid::Uuid::encode_buffer();
-    kind.to_owned() + uuid::Uuid::from_bytes(gpu.uuid.0).hyphenated().encode_lower(&mut digits)
+    [kind, uuid::Uuid::from_bytes(gpu.uuid.0).hyphenated().encode_lower(&mut digits)].concat()
 }
 
 pub fn parse_gpu_uuid(text: &str) -> Option<GpuUuid> {

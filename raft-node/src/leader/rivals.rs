@@ -211,8 +211,7 @@ pub async fn admit(
 
 /// How a machine gets the name of one that is to take its own, and that still has jobs under the old one.
 fn told_to_trade(state: &State, newer: &RegisterNode) -> Option<String> {
-    let mut nodes = state.nodes.iter().map(|(_, node)| &node.value);
-    let known = nodes.find(|node| node.machine_id == newer.machine_id && node.name != newer.name)?;
+    let (_, known) = state.nodes_of_machine(newer.machine_id).find(|(_, node)| node.name != newer.name)?;
     Some(format!(
         ". This machine is known as {}: if the two are to trade names, stop the other one's agent once its jobs have ended, start this one, and \
          then that one",
@@ -288,9 +287,8 @@ fn former<'a>(state: &'a State, newer: &RegisterNode) -> Option<(NodeId, &'a Nod
     if known(state, &newer.name).is_some_and(stays) {
         return None;
     }
-    let is_itself =
-        |node: &Node| node.machine_id == newer.machine_id && node.boot_id == newer.boot_id && node.key == newer.key;
-    let others = state.nodes.iter().map(|(id, node)| (*id, &node.value));
+    let is_itself = |node: &Node| node.boot_id == newer.boot_id && node.key == newer.key;
+    let others = state.nodes_of_machine(newer.machine_id);
     let others = others.filter(|(_, node)| node.name != newer.name && is_itself(node) && !is_renamed(node));
     others.max_by_key(|(id, node)| (node.registered_clock_ms, *id))
 }

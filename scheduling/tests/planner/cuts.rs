@@ -187,6 +187,7 @@ proptest! {
         let fewest = (1..=24).find(|nodes| fits(*nodes));
         if spec.shape.is_open() {
             prop_assert_eq!(site.state.fewest_nodes(spec), fewest.map(u32::from));
+            prop_assert_ne!(fewest, Some(1), "a job that one machine can hold is not left open");
         } else {
             prop_assert!(fewest == Some(1) || each == 1);
         }

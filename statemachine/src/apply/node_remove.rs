@@ -38,6 +38,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) -> Result<
     state.nodes.remove(&id);
     state.allocs.remove(&id);
     state.index.node_by_name.remove(&node.name);
+    state.index.nodes_of_machine.remove(&(node.machine_id, id));
     forget_class(state, node.class);
     let gpus = forget_gpus(state, id, &node.gpus);
 

@@ -471,6 +471,10 @@ fn write_node(
     for gpu in node.gpus.iter().filter(|gpu| gpu.is_present()) {
         state.index.gpus.insert(gpu.uuid, id);
     }
+    if let Some(old) = &old {
+        state.index.nodes_of_machine.remove(&(old.value.machine_id, id));
+    }
+    state.index.nodes_of_machine.insert((node.machine_id, id));
     match old {
         Some(old) => {
             state.nodes.insert(id, Versioned { value: node, ..old });

@@ -14,8 +14,7 @@ pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeI
     if state.meta.level < 2 || known.and_then(|id| state.nodes.get(&id)).is_some_and(|node| !is_left(&node.value)) {
         return None;
     }
-    let nodes = state.nodes.iter().map(|(_, node)| &node.value);
-    let own = nodes.filter(|node| node.machine_id == register.machine_id && node.key == register.key);
+    let own = state.nodes_of_machine(register.machine_id).map(|(_, node)| node).filter(|node| node.key == register.key);
     own.max_by_key(|node| node.registered_clock_ms).filter(|node| node.name != register.name).cloned()
 }
 

@@ -118,7 +118,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
 /// An open shape (a number of GPUs on any number of machines) is fixed to one machine if a present machine could hold
 /// it or it can't be split. Otherwise it stays open, and each plan splits it.
 pub(super) fn nodes_for_good(state: &State, spec: &JobSpec) -> u16 {
-    let is_whole = || spec.shape.gpus_per_rank == 1 || state.fewest_nodes(spec) == Some(1);
+    let is_whole = || spec.shape.gpus_per_rank == 1 || state.fits_one_machine(spec);
     if spec.shape.is_open() && spec.doublings() == 0 && is_whole() { 1 } else { spec.shape.nodes }
 }
 
