@@ -1,7 +1,7 @@
 //! The agents' service: registration, the stream of heartbeats and desired sets, reports, and the jobs' commands.
 
 use std::collections::BTreeSet;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 
 use futures::Stream;
@@ -220,12 +220,12 @@ async fn listen(
     link: Link,
     out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,
 ) {
-    let mut node = None;
+    let (mut node, mut over, mut closed) = (None, pin!(context.over()), pin!(out.closed()));
     loop {
         let message = tokio::select! {
             message = beats.next() => message,
-            () = context.over() => break,
-            () = out.closed() => break,
+            () = &mut over => break,
+            () = &mut closed => break,
         };
         let Some(Ok(message)) = message else { break };
         let from = NodeId(message.node_id);
@@ -268,12 +268,12 @@ async fn speak(
     mut end: LinkEnd,
     out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,
 ) {
-    let (mut told, mut removed) = (String::new(), 0);
+    let (mut told, mut removed, mut over) = (String::new(), 0, pin!(context.over()));
     loop {
         let mut what = tokio::select! {
             // The end of the term goes before messages.
             biased;
-            () = context.over() => {
+            () = &mut over => {
                 let _ = out.send(Err(error::not_leader(api.leader_addr().as_deref()))).await;
                 return;
             }
@@ -282,7 +282,9 @@ async fn speak(
                 None => return,
             },
         };
-        if let v1::leader_message::What::Changes(changes) = &mut what {
+        if let v1::leader_message::What::Changes(changes) = &mut what
+            && !changes.leases.is_empty()
+        {
             changes.bodies = context.replica.look(|state| bodies_along(state, &machine, changes));
         }
         if let v1::leader_message::What::Ack(ack) = &mut what {

@@ -82,15 +82,12 @@ fn answer(context: &LeaderContext, beats: &[Beat]) {
         context.offer(&ending);
     }
     let state = context.replica.state();
-    for beat in beats {
-        // The keeper stays locked until the answer is sent, so that no end is proposed in between.
-        let keeper = context.keeper();
-        if keeper.has_ending(beat.node) && !ending.contains(&beat.node) {
-            // An end was proposed after `ending` was read: the next heartbeat is answered instead.
-            continue;
-        }
+    // The keeper stays locked until the answers are sent, so that no end is proposed in between.
+    let keeper = context.keeper();
+    // Their ends were proposed after `ending` was read: their next heartbeats are answered instead.
+    let late = &keeper.ending_nodes() - &ending;
+    for beat in beats.iter().filter(|beat| !late.contains(&beat.node)) {
         beat.link.send(answer_to(&keeper, &state, beat.node, beat.epoch, beat.number));
-        drop(keeper);
     }
 }
 

@@ -18,6 +18,7 @@ use statemachine::command::DueCause;
 use statemachine::record::{LeasePhase, PartState, VerdictKind};
 use statemachine::{Command, NodeId, SessionId, State, Token};
 
+use super::hearing::Hearing;
 use super::loans::Rights;
 
 /// Bound on the difference of clock rates, in percent of the TTL.
@@ -48,9 +49,7 @@ pub enum Answer {
 pub struct Keeper {
     /// When this replica began to lead.
     leads_since_ms: u64,
-    heard: BTreeMap<NodeId, (u64, u64)>,
-    /// Nodes whose heartbeats this term has received. For the others, `heard` only says from when their leases count.
-    met: BTreeSet<NodeId>,
+    hearing: Hearing,
     sessions: BTreeMap<SessionId, u64>,
     /// Ends proposed and not applied yet, with the time of the last proposal.
     ending: BTreeMap<(Token, NodeId), u64>,
@@ -66,16 +65,16 @@ pub struct Keeper {
 impl Keeper {
     /// At the beginning of a term every agent with leases, and every session, gets a full TTL.
     pub fn new(state: &State, now_ms: u64) -> Self {
-        let mut heard = BTreeMap::new();
-        for (_, lease) in state.leases.iter() {
+        let mut hearing = Hearing::default();
+        // The newest lease of a machine tells its epoch.
+        for (_, lease) in state.leases.iter().rev() {
             for part in &lease.value.parts {
-                heard.insert(part.node, (part.epoch, now_ms));
+                hearing.count_from(part.node, part.epoch, now_ms);
             }
         }
         Self {
             leads_since_ms: now_ms,
-            heard,
-            met: BTreeSet::new(),
+            hearing,
             sessions: state.sessions.iter().map(|(id, _)| (*id, now_ms)).collect(),
             ending: BTreeMap::new(),
             unnamed: BTreeMap::new(),
@@ -88,12 +87,8 @@ impl Keeper {
     /// Notes a received heartbeat; one of another epoch than the state's is ignored. True when the node was unheard
     /// before, so that the planner may use it again.
     pub fn hear(&mut self, state: &State, node: NodeId, epoch: u64, received_ms: u64) -> bool {
-        if state.nodes.get(&node).is_none_or(|record| record.value.epoch != epoch) {
-            return false;
-        }
-        let before = self.heard.insert(node, (epoch, received_ms));
-        let is_new = self.met.insert(node);
-        is_new || before.is_none_or(|(known, at)| known != epoch || received_ms.saturating_sub(at) > UNHEARD_MS)
+        state.nodes.get(&node).is_some_and(|record| record.value.epoch == epoch)
+            && self.hearing.hear(node, epoch, received_ms)
     }
 
     /// Notes a session's keep-alive. Keep-alives may be noted out of order: the newest time stays.
@@ -143,10 +138,6 @@ impl Keeper {
         self.is_ending(token, node) || undecided.is_some_and(|lease| self.rights.bars(state, token, lease))
     }
 
-    pub fn has_ending(&self, node: NodeId) -> bool {
-        self.ending.keys().any(|(_, ending)| *ending == node)
-    }
-
     /// Nodes with a part whose end was proposed and is not applied yet.
     pub fn ending_nodes(&self) -> BTreeSet<NodeId> {
         self.ending.keys().map(|(_, node)| *node).collect()
@@ -167,31 +158,23 @@ impl Keeper {
     /// Nodes that get no new work: silent ones, and those that this term has not heard itself. A node that holds a
     /// lease counts as heard when the term begins, but may have died long before.
     pub fn unusable(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
-        let mut nodes = self.unheard(state, now_ms);
-        nodes.extend(state.nodes.iter().map(|(id, _)| *id).filter(|id| !self.met.contains(id)));
-        nodes
+        self.hearing.unusable(state, now_ms)
     }
 
     /// Nodes unheard for three heartbeats. Nodes with leases count as heard when the term began.
     pub fn unheard(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
-        let unheard = state.nodes.iter().filter(|(id, node)| self.is_unheard(**id, node.value.epoch, now_ms));
-        unheard.map(|(id, _)| *id).collect()
-    }
-
-    fn is_unheard(&self, node: NodeId, epoch: u64, now_ms: u64) -> bool {
-        let heard = self.heard.get(&node).filter(|(known, _)| *known == epoch);
-        heard.is_none_or(|(_, at)| now_ms.saturating_sub(*at) > UNHEARD_MS)
+        self.hearing.unheard(state, now_ms)
     }
 
     /// Ms since the node was last heard in this term.
     pub fn heard_ms_ago(&self, node: NodeId, now_ms: u64) -> Option<u64> {
-        self.heard.get(&node).map(|(_, at)| now_ms.saturating_sub(*at))
+        self.hearing.last_ms(node).map(|at| now_ms.saturating_sub(at))
     }
 
     /// For how many more ms the node's agent, or a lease there, may be alive although the node is silent; 0: neither
     /// is.
     pub fn may_live_ms(&self, state: &State, node: NodeId, now_ms: u64) -> u64 {
-        let heard_ms = self.heard.get(&node).map_or(self.leads_since_ms, |(_, at)| *at);
+        let heard_ms = self.hearing.last_ms(node).unwrap_or(self.leads_since_ms);
         let tokens = state.allocs.get(&node).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
         let live = tokens.iter().filter(|token| part_is_live(state, **token, node));
         let ttl_ms = live.filter_map(|token| Some(state.leases.get(token)?.value.ttl_ms)).max();
@@ -246,8 +229,8 @@ impl Keeper {
             return false;
         }
         let since_ms = if part.epoch == epoch {
-            // No entry: the node got its first lease during this term and was never heard. Count from the first look.
-            self.heard.entry(node).or_insert((epoch, now_ms)).1
+            // A node may have got its first lease during this term, and was never heard.
+            self.hearing.count_from(node, epoch, now_ms)
         } else {
             // The node's last registration did not name this part, so nothing extends it: count from when this term
             // first saw that.
@@ -297,7 +280,7 @@ impl Keeper {
                     // If the machine lives, its shim ends the attempt in time and reports that.
                     let is_silent = lease.parts.iter().any(|part| {
                         let node = state.nodes.get(&part.node);
-                        node.is_some_and(|node| self.is_unheard(part.node, node.value.epoch, now_ms))
+                        node.is_some_and(|node| self.hearing.is_unheard(part.node, node.value.epoch, now_ms))
                     });
                     if is_silent {
                         continue;

@@ -109,7 +109,7 @@ fn a_proposed_end_is_proposed_again_until_it_is_applied() {
     let end = site.silent().remove(0);
     site.world.run(end);
     assert_eq!(site.due(first + 10 * REPROPOSE_MS), vec![]);
-    assert!(!site.keeper.has_ending(site.node));
+    assert_eq!(site.keeper.ending_nodes(), BTreeSet::new());
 }
 
 #[test]

@@ -7,6 +7,7 @@ mod certificates;
 pub mod desired;
 pub mod duties;
 mod elsewhere;
+mod hearing;
 pub mod keeper;
 mod links;
 pub mod loads;
@@ -157,9 +158,11 @@ impl LeaderContext {
 
     /// Takes in a heartbeat; the next quorum check answers it.
     pub fn receive(&self, beat: Beat) {
-        if self.keeper().hear(&self.replica.state(), beat.node, beat.epoch, self.now_ms()) {
+        let mut keeper = self.keeper();
+        if self.replica.look(|state| keeper.hear(state, beat.node, beat.epoch, self.now_ms())) {
             self.heard.notify_one();
         }
+        drop(keeper);
         self.beats.put(beat);
     }
 }
