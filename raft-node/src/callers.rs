@@ -2,6 +2,7 @@
 //! descriptors: a port scanner that leaves connections open must not stop a replica.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
@@ -48,6 +49,14 @@ impl Port {
             Port::Peers => (files / 4).min(2_048),
         }
     }
+}
+
+/// Binds the port of clients and agents. As many connections may wait there as the kernel allows, since all agents come at once to a
+/// new leader. With the library's 128 most would be dropped, and their agents would take the leader for unreachable.
+pub async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(addr).await?;
+    rustix::net::listen(&listener, i32::MAX)?;
+    Ok(listener)
 }
 
 /// Accepts connections, as long as enough file descriptors are left. `tls`: of a secure cluster.
@@ -172,6 +181,23 @@ mod tests {
     fn connections_leave_files_for_the_disk() {
         let left = |files| files - Port::Api.connections(files) - Port::Peers.connections(files);
         assert_eq!([64, 1_024, 8_192, 20_000, 524_288].map(left), [16, 256, 2_048, 2_048, 2_048]);
+    }
+
+    #[tokio::test]
+    async fn a_crowd_of_connections_waits_for_a_busy_replica() {
+        const CROWD: usize = 300;
+        let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap_or_default();
+        if !allowed.trim().parse().is_ok_and(|allowed: usize| allowed >= CROWD) {
+            return eprintln!(
+                "SKIPPED: a_crowd_of_connections_waits_for_a_busy_replica: net.core.somaxconn is too low"
+            );
+        }
+        let listener = listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        for number in 0..CROWD {
+            // It keeps its place in the queue when it is closed.
+            let opened = std::net::TcpStream::connect_timeout(&listener.local_addr().unwrap(), SILENT);
+            assert!(opened.is_ok(), "connection {number}: {opened:?}");
+        }
     }
 
     #[tokio::test]

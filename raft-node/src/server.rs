@@ -202,7 +202,7 @@ async fn bind(addr: &str, options: &Options) -> Result<(TcpListener, String), Se
         }
         tracing::warn!(%socket, "clients and agents talk in the clear on an address beyond loopback");
     }
-    let listener = TcpListener::bind(socket).await.map_err(|error| match error.kind() {
+    let listener = crate::callers::listen(socket).await.map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrNotAvailable => {
             refused("this machine does not have it: name one that it has with --listen and --peer-listen".to_owned())
         }
