@@ -11,6 +11,8 @@ use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use rustix::fs::{AtFlags, StatxFlags, statx};
+
 use super::LogError;
 use super::frame::FILE_HEADER;
 use super::segment::{SegmentFile, sync_dir};
@@ -19,6 +21,15 @@ use super::segment::{SegmentFile, sync_dir};
 /// that can't be determined, it counts as present.
 pub(super) fn is_gone(path: &Path, open: &File) -> bool {
     leads_to(path, open).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |is_there| !is_there)
+}
+
+/// Whether the open file is in no directory any more. Its times are not asked for: since Linux 6.13 the next write would then note a
+/// finer time, which a sync has to write too.
+pub(super) fn has_no_name(open: &File) -> bool {
+    match statx(open, "", AtFlags::EMPTY_PATH, StatxFlags::NLINK) {
+        Ok(file) => file.stx_nlink == 0,
+        Err(_) => open.metadata().is_ok_and(|file| file.nlink() == 0),
+    }
 }
 
 /// Whether the path still leads to the open file or directory: a file system may have been mounted over it, or taken away.
@@ -33,7 +44,7 @@ pub(super) fn check_place(open: &File, path: &Path) -> Result<(), LogError> {
     match leads_to(path, open) {
         Ok(true) => Ok(()),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(()),
-        _ if open.metadata().is_ok_and(|own| own.nlink() == 0) => Err(LogError::Deleted { path: path.to_owned() }),
+        _ if has_no_name(open) => Err(LogError::Deleted { path: path.to_owned() }),
         _ => Err(LogError::Exchanged { path: path.to_owned() }),
     }
 }

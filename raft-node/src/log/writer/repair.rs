@@ -2,13 +2,12 @@
 //! in a new one where it emptied one. `log::deleted` recognises them.
 
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Instant;
 
 use super::Writer;
 use crate::log::LogError;
-use crate::log::deleted::{check_place, is_gone};
+use crate::log::deleted::{check_place, has_no_name, is_gone};
 use crate::log::space::is_full;
 use crate::log::vote::VoteFiles;
 use crate::log::witness::Witness;
@@ -31,7 +30,7 @@ impl Writer {
 
     /// Before entries are acknowledged: a file without a name is lost with the process.
     pub(super) fn keep_its_name(&mut self) -> Result<(), LogError> {
-        if self.current.file.file.metadata().is_ok_and(|file| file.nlink() == 0) {
+        if has_no_name(&self.current.file.file) {
             self.next_look = Instant::now();
             return self.look_for_files();
         }
