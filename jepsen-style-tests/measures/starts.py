@@ -16,4 +16,6 @@ def process(cluster, options):
     rounds = options.rounds or 200
     times = [(run(ARES, "queue"), run("true")) for _ in range(rounds)]
     ours, floor = (round(sorted(column)[rounds // 2] * 1e3, 2) for column in zip(*times))
-    say(figure="process", queue_ms=ours, true_ms=floor)
+    # A child of this process would count the pages that it had before its exec.
+    timed = subprocess.run(["time", "--format", "%M", ARES, "queue"], env=cluster.env, check=True, capture_output=True, text=True)
+    say(figure="process", queue_ms=ours, true_ms=floor, queue_mb=round(int(timed.stderr.split()[-1]) * 1024 / 1e6, 1))
