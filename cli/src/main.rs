@@ -64,7 +64,8 @@ mod words;
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
 
-use clap::Parser;
+use clap::{Args, FromArgMatches, Parser};
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use commands::Command;
@@ -81,6 +82,23 @@ struct Cli {
     command: Command,
 }
 
+impl Cli {
+    /// A parser that knows this command alone, if it is a frequent one: building that of all takes a third of a short command's time.
+    /// clap's own `defer` would change the texts and the order of the help.
+    fn brief(name: &str) -> Option<clap::Command> {
+        let command = Command::frequent(name)?;
+        Some(Global::augment_args(clap::Command::new("ares")).disable_help_subcommand(true).subcommand(command))
+    }
+
+    /// Help and mistakes are told by the whole parser.
+    fn read(words: &[OsString]) -> Result<Self, clap::Error> {
+        let brief = words.get(1).and_then(|name| Self::brief(name.to_str()?));
+        let matches = brief.and_then(|parser| parser.try_get_matches_from(words).ok());
+        let read = matches.and_then(|mut matches| Self::from_arg_matches_mut(&mut matches).ok());
+        read.map_or_else(|| Self::try_parse_from(words), Ok)
+    }
+}
+
 /// Activates the bug that ARES_PLANTED names, in test builds with the feature `planted`.
 #[cfg(feature = "planted")]
 fn plant() {
@@ -92,7 +110,7 @@ fn main() -> ExitCode {
     #[cfg(feature = "planted")]
     plant();
     signals::clear_inherited();
-    let args: Vec<std::ffi::OsString> = std::env::args_os().collect();
+    let args: Vec<OsString> = std::env::args_os().collect();
     if let Some(code) = commands::slurm::main(&args) {
         return code;
     }
@@ -108,7 +126,7 @@ fn main() -> ExitCode {
         Ok(given) => given,
         Err(failure) => return failure.report(),
     };
-    let mut cli = match Cli::try_parse_from(&given.words) {
+    let mut cli = match Cli::read(&given.words) {
         Ok(cli) => cli,
         // Help and version are not errors; anything else is exit code 2.
         Err(error) => {
@@ -132,5 +150,49 @@ fn main() -> ExitCode {
     match commands::run(cli.command, cli.global) {
         Ok(code) => code,
         Err(failure) => connect::gate::explained(failure).report(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn a_brief_parser_has_the_options_of_the_whole_one() {
+        let built = |mut parser: clap::Command, name: &str| {
+            parser.build();
+            let command = parser.find_subcommand(name).expect("its command");
+            let verbs: Vec<&str> = command.get_subcommands().map(clap::Command::get_name).collect();
+            let options = command.get_arguments().filter(|option| option.get_id() != "help");
+            format!("{:#?} {:#?} {verbs:?}", options.collect::<Vec<_>>(), command.get_groups().collect::<Vec<_>>())
+        };
+        let whole = Cli::command();
+        let names = whole.get_subcommands().map(clap::Command::get_name);
+        let brief: Vec<(&str, clap::Command)> = names.filter_map(|name| Some((name, Cli::brief(name)?))).collect();
+        assert_eq!(brief.len(), 13);
+        for (name, parser) in brief {
+            assert_eq!(built(parser, name), built(whole.clone(), name), "{name}");
+        }
+    }
+
+    #[test]
+    fn a_line_is_read_as_the_whole_parser_reads_it() {
+        for line in [
+            "queue -o json --server a:1",
+            "-o json queue",
+            "submit --gpus 2 -J x -- python -o json",
+            "wait 3 4",
+            "queue --help",
+            "queue --version",
+            "queue --no-such",
+            "lock help",
+            "show",
+        ] {
+            let words: Vec<OsString> = ["ares"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
+            let told = |read: Result<Cli, clap::Error>| read.map(|cli| format!("{cli:?}")).map_err(|no| no.to_string());
+            assert_eq!(told(Cli::read(&words)), told(Cli::try_parse_from(&words)), "{line}");
+        }
     }
 }

@@ -90,7 +90,7 @@ impl Line {
         let is_verb = |word: &&String| VERBS.contains(&word.as_str());
         // Other commands need not be parsed twice.
         words.iter().find(is_verb)?;
-        let mut root = Cli::command();
+        let mut root = words.get(1).and_then(|name| Cli::brief(name)).unwrap_or_else(Cli::command);
         root.build();
         let verb = 1 + said(&root, words.get(1..)?).1;
         let name = words.get(verb).filter(is_verb)?;

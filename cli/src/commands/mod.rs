@@ -189,6 +189,28 @@ pub enum Command {
 }
 
 impl Command {
+    /// One of the commands that scripts and jobs call in loops, with its options and without its help.
+    pub fn frequent(name: &str) -> Option<clap::Command> {
+        use clap::Args as _;
+        let with_options = match name {
+            "submit" => submit::Args::augment_args,
+            "run" => run::Args::augment_args,
+            "wait" => wait::Args::augment_args,
+            "logs" => logs::Args::augment_args,
+            "cancel" => cancel::Args::augment_args,
+            "show" => show::Args::augment_args,
+            "why" => OneJob::augment_args,
+            "queue" => queue::Args::augment_args,
+            "nodes" => node::ListArgs::augment_args,
+            "get" => get::Args::augment_args,
+            "lock" => lock::Args::augment_args,
+            "fence" => fence::Args::augment_args,
+            "checkpoint" => checkpoint::Args::augment_args,
+            _ => return None,
+        };
+        Some(with_options(clap::Command::new(name.to_owned())))
+    }
+
     /// Daemons log their work; client commands log only errors unless asked.
     pub fn is_daemon(&self) -> bool {
         match self {
