@@ -102,7 +102,7 @@ pub struct Row {
 }
 
 pub fn table(heads: &[&str], rows: impl Iterator<Item = Vec<String>>) {
-    lines(heads, rows).iter().for_each(|line| println!("{line}"));
+    println!("{}", lines(heads, rows).join("\n"));
 }
 
 /// The lines of a table, its head first.

@@ -7,7 +7,7 @@ use raft_node::leader::rivals::LIVES;
 use scheduling::why::gpus_back;
 
 use crate::Global;
-use crate::connect::calls::{no_node, read_mode};
+use crate::connect::calls::{named, no_node, read_mode};
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome, sentence};
 use crate::output::{self, Format, Row};
@@ -28,7 +28,7 @@ pub struct ListArgs {
 pub fn list(args: ListArgs, global: Global) -> Outcome {
     let client = client(&global)?;
     let reply = runtime()?
-        .block_on(client.list_nodes(v1::ListNodesRequest { read: read_mode(args.stale), ..Default::default() }))?;
+        .block_on(client.list_nodes(v1::ListNodesRequest { read: read_mode(args.stale), ..named(&args.nodes) }))?;
     if let Some(name) = args.nodes.iter().find(|name| reply.nodes.iter().all(|node| node.name != **name)) {
         // `ares nodes drain n07`
         let is_verb = <Verbs as clap::Subcommand>::has_subcommand(name);
@@ -37,11 +37,15 @@ pub fn list(args: ListArgs, global: Global) -> Outcome {
     }
     let is_meant = |node: &&v1::Node| args.nodes.is_empty() || args.nodes.contains(&node.name);
     let heads = ["NODE", "STATE", "GPUS FREE", "TYPE", "CORES FREE", "MEM FREE", "KILL", "REASON"];
-    output::rows(global.output, &heads, reply.nodes.iter().filter(is_meant).map(row).collect());
+    output::rows(
+        global.output,
+        &heads,
+        reply.nodes.iter().filter(is_meant).map(|node| row(node, global.output)).collect(),
+    );
     Ok(ExitCode::SUCCESS)
 }
 
-fn row(node: &v1::Node) -> Row {
+fn row(node: &v1::Node, format: Format) -> Row {
     let free = node.gpus.iter().filter(|gpu| gpu.token == 0 && gpu.health == "OK").count();
     let mut types: Vec<&str> = Vec::new();
     for gpu in &node.gpus {
@@ -70,7 +74,8 @@ fn row(node: &v1::Node) -> Row {
             node.kill.clone(),
             reason.collect::<Vec<_>>().join("; "),
         ],
-        json: proto::json::node(node),
+        // Of thousands of machines it would take longer than all else.
+        json: if matches!(format, Format::Json | Format::Jsonl) { proto::json::node(node) } else { Default::default() },
     }
 }
 
@@ -376,7 +381,7 @@ async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Resu
 
 /// The machine of this name, if the cluster tells.
 async fn found(client: &Client, name: &str) -> Option<v1::Node> {
-    let nodes = client.list_nodes(v1::ListNodesRequest::default()).await.unwrap_or_default().nodes;
+    let nodes = client.list_nodes(named([&name.to_owned()])).await.unwrap_or_default().nodes;
     nodes.into_iter().find(|node| node.name == name)
 }
 

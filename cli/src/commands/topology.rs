@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use gpu_agent::discovery::machine::PcieClass;
 use gpu_agent::discovery::{self, Opened, Selection, Survey, matrix};
-use proto::{json, v1};
+use proto::json;
 use scheduling::bandwidth::BandwidthTable;
 use scheduling::choose::{Want, choose};
 use scheduling::links::{Mask, slots};
@@ -14,7 +14,7 @@ use scheduling::{Class, Nic, PciClass};
 use serde_json::json;
 
 use crate::Global;
-use crate::connect::calls::no_node;
+use crate::connect::calls::{named, no_node};
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, NOT_FOUND, Outcome, USAGE};
 use crate::output::{self, Format, bandwidth};
@@ -286,7 +286,7 @@ fn class(machine: &Survey) -> Class {
 
 fn of_node(name: &str, global: &Global) -> Outcome {
     let client = client(global)?;
-    let nodes = runtime()?.block_on(client.list_nodes(v1::ListNodesRequest::default()))?.nodes;
+    let nodes = runtime()?.block_on(client.list_nodes(named([&name.to_owned()])))?.nodes;
     let node = nodes.into_iter().find(|node| node.name == name).ok_or_else(|| no_node(name))?;
     let links = node.links.clone().unwrap_or_default();
     if matches!(global.output, Format::Json | Format::Jsonl) {
