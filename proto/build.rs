@@ -50,6 +50,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("rpcs.rs"), list(&rpcs)?)?;
     let generated = tonic_prost_build::configure().bytes(".ares.v1").bytes(".etcdserverpb").bytes(".mvccpb");
+    // A call moves its request dozens of times, and a job has over a kilobyte.
+    let generated = generated.boxed(".ares.v1.SubmitJobRequest.job");
     generated.codec_path("crate::codec::Codec").compile_fds(descriptors)?;
     Ok(())
 }

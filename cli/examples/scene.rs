@@ -128,7 +128,7 @@ fn job(nth: u32, gpu_type: &str, gpus: u32) -> v1::SubmitJobRequest {
         ..Default::default()
     };
     let user = USERS[nth as usize % USERS.len()].to_owned();
-    v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec), user }
+    v1::SubmitJobRequest::new(spec, user)
 }
 
 /// Sends the heartbeats of these machines, to each leader in turn.

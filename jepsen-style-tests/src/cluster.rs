@@ -458,7 +458,7 @@ impl Cluster {
     pub async fn submit(&self, script: &str, change: impl FnOnce(&mut v1::JobSpec)) -> u64 {
         let mut job = shell_job(script);
         change(&mut job);
-        let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job), user: USER.into() };
+        let request = v1::SubmitJobRequest::new(job, USER);
         self.client().submit_job(request).await.expect("the job is accepted").job_id
     }
 

@@ -88,5 +88,5 @@ pub fn submission() -> v1::SubmitJobRequest {
         body: Some(v1::Body { argv: vec!["true".into()], ..Default::default() }),
         ..Default::default()
     };
-    v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job), user: "load".into() }
+    v1::SubmitJobRequest::new(job, "load")
 }

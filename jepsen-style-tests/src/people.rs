@@ -233,7 +233,7 @@ pub async fn submit_large(cluster: &Cluster) -> Result<(), String> {
     let mut job = shell_job("true");
     let body = job.body.get_or_insert_default();
     body.env.insert("PADDING".to_owned(), "x".repeat(8 << 10));
-    let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job), user: USER.into() };
+    let request = v1::SubmitJobRequest::new(job, USER);
     let deadline = Instant::now() + SOON;
     loop {
         match cluster.client().submit_job(request.clone()).await {

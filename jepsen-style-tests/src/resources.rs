@@ -200,8 +200,7 @@ pub async fn leap_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<
 /// Whether the leader has noticed it. A job that is submitted now is accepted, and has the time that the other replicas have.
 async fn wall_clock_is_off(cluster: &Cluster, at: usize, said: usize) -> Result<bool, String> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_err(|error| error.to_string())?;
-    let submit =
-        v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(shell_job("true")), user: USER.into() };
+    let submit = v1::SubmitJobRequest::new(shell_job("true"), USER);
     let id = cluster.client().submit_job(submit).await.map_err(|error| format!("no job is accepted: {error}"))?.job_id;
     let job = cluster.client().get_job(v1::GetJobRequest { job_id: id, ..Default::default() }).await;
     let job = job.map_err(|error| format!("job {id} can't be read: {error}"))?;

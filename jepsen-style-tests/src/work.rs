@@ -202,7 +202,7 @@ impl Submitter {
             mem_mib_per_rank,
             ..Default::default()
         });
-        let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job), user: USER.into() };
+        let request = v1::SubmitJobRequest::new(job, USER);
         let key = proto::hex::encode(&request.request_id);
         let told = json!({
             "nodes": nodes, "ranks": ranks_per_node, "gpus": gpus_per_rank, "beats": planned.beats,

@@ -173,7 +173,7 @@ fn a_replica_joins_over_64_kib_a_second() {
             // What can't be made smaller on its way.
             let noise = Alphanumeric.sample_string(&mut rand::rng(), COMMAND);
             let job = v1::JobSpec { hold: true, ..shell_job(&noise) };
-            let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job), user: USER.into() };
+            let request = v1::SubmitJobRequest::new(job, USER);
             cluster.client().submit_job(request).await.expect("it is accepted");
         }
         let (leader, _) = cluster.wait_for_leader().await;

@@ -96,11 +96,11 @@ fn one_request_id_is_one_job_from_every_replica_at_once_and_over_a_leader_change
         let id = proto::request_id();
         let request = |name: &str| v1::SubmitJobRequest {
             request_id: id.clone(),
-            job: Some(v1::JobSpec {
+            job: Some(Box::new(v1::JobSpec {
                 name: name.into(),
                 body: Some(v1::Body { argv: vec!["true".into()], ..Default::default() }),
                 ..Default::default()
-            }),
+            })),
             user: String::new(),
         };
         let mut calls = tokio::task::JoinSet::new();

@@ -487,6 +487,13 @@ pub fn request_id() -> Bytes {
     Bytes::copy_from_slice(uuid::Uuid::now_v7().as_bytes())
 }
 
+impl v1::SubmitJobRequest {
+    /// A submission with a fresh request id.
+    pub fn new(job: v1::JobSpec, user: impl Into<String>) -> Self {
+        Self { request_id: request_id(), job: Some(Box::new(job)), user: user.into() }
+    }
+}
+
 /// A request id as users see it; empty for bytes that are none.
 pub fn request_text(id: &[u8]) -> String {
     uuid::Uuid::from_slice(id).map(|id| id.to_string()).unwrap_or_default()

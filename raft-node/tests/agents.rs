@@ -313,8 +313,8 @@ async fn a_machine_with_a_new_name_is_listed_once() {
     let mut jobs = JobsClient::connect(format!("http://{}", running.api_addr)).await.expect("it listens");
     let shape = Some(v1::Shape { nodes: 4, ranks_per_node: 1, ..Default::default() });
     let body = Some(v1::Body { argv: vec!["true".into()], ..Default::default() });
-    let job = Some(v1::JobSpec { shape, body, ..Default::default() });
-    let four = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+    let job = v1::JobSpec { shape, body, ..Default::default() };
+    let four = v1::SubmitJobRequest::new(job, "u");
     let why = jobs.preview_job(four).await.expect("answered").into_inner();
     assert!(why.reason.contains("the cluster has 3 such"), "{why:?}");
     running.stop().await;
@@ -354,8 +354,8 @@ async fn a_small_body_comes_with_its_lease_and_a_large_one_does_not() {
         let argv = vec!["echo".to_owned(), "x".repeat(bytes)];
         let body = Some(v1::Body { argv: argv.clone(), ..Default::default() });
         let shape = Some(v1::Shape { mem_mib_per_rank: 100, ..Default::default() });
-        let job = Some(v1::JobSpec { body, shape, ..Default::default() });
-        let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+        let job = v1::JobSpec { body, shape, ..Default::default() };
+        let submit = v1::SubmitJobRequest::new(job, "u");
         let job_id = jobs.submit_job(submit).await.expect("accepted").into_inner().job_id;
         let changes = session.changes().await;
         assert_eq!(changes.leases.iter().map(|lease| lease.job_id).collect::<Vec<_>>(), [job_id]);
@@ -374,8 +374,8 @@ async fn what_agents_say_and_fetch_takes_the_join_token_and_others_see_no_secret
     let mut jobs = JobsClient::connect(format!("http://{}", running.api_addr)).await.expect("it listens");
     let env = [("KEY".to_owned(), "secret".to_owned())].into();
     let body = v1::Body { argv: vec!["true".into()], env, ..Default::default() };
-    let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+    let job = v1::JobSpec { body: Some(body), ..Default::default() };
+    let submit = v1::SubmitJobRequest::new(job, "u");
     let job_id = jobs.submit_job(submit).await.expect("accepted").into_inner().job_id;
 
     let fetch = v1::FetchBodiesRequest { job_ids: vec![job_id] };

@@ -288,8 +288,8 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
     };
     let alice = client("alice", Role::User).await;
     let body = v1::Body { argv: vec!["true".into()], ..Default::default() };
-    let job = Some(v1::JobSpec { body: Some(body), hold: true, ..Default::default() });
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: String::new(), job };
+    let job = v1::JobSpec { body: Some(body), hold: true, ..Default::default() };
+    let submit = v1::SubmitJobRequest::new(job, "");
     let job_id = alice.submit_job(submit).await.expect("accepted").job_id;
     let watch = async |client: &proto::Client, output| {
         let mut updates = client.watch_job(v1::WatchJobRequest { job_id, output }).await?;
@@ -470,8 +470,8 @@ async fn a_follower_tells_the_leader_its_callers_and_believes_no_name_of_theirs(
     assert_eq!(ca, Some(tls.ca().to_string()), "with it the caller reaches other machines");
     let you = people.into_inner().you.expect("this account").name;
     let body = v1::Body { argv: vec!["true".into()], ..Default::default() };
-    let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "mallory".into(), job };
+    let job = v1::JobSpec { body: Some(body), ..Default::default() };
+    let submit = v1::SubmitJobRequest::new(job, "mallory");
     let mut jobs = JobsClient::new(plain);
     let job_id = jobs.submit_job(submit).await.expect("passed on").into_inner().job_id;
     let found = jobs.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.expect("shown");
@@ -602,8 +602,8 @@ async fn no_answer_to_a_client_has_the_value_of_a_variable() {
     let mut jobs = JobsClient::new(at.clone());
     let env = [("API_KEY".to_owned(), "hunter2".to_owned())].into();
     let body = v1::Body { argv: vec!["true".into()], env, ..Default::default() };
-    let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+    let job = v1::JobSpec { body: Some(body), ..Default::default() };
+    let submit = v1::SubmitJobRequest::new(job, "u");
     let mut said = vec![format!("{:?}", jobs.preview_job(submit.clone()).await.expect("explained"))];
     let job_id = jobs.submit_job(submit).await.expect("accepted").into_inner().job_id;
     for ended in [false, true] {
@@ -639,8 +639,8 @@ async fn a_stranger_to_a_job_learns_neither_its_command_nor_its_labels() {
         ..Default::default()
     };
     let labels = [("hidden-label".to_owned(), "1".to_owned())].into();
-    let job = Some(v1::JobSpec { name: "train".into(), labels, body: Some(body), ..Default::default() });
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), job, ..Default::default() };
+    let job = v1::JobSpec { name: "train".into(), labels, body: Some(body), ..Default::default() };
+    let submit = v1::SubmitJobRequest::new(job, "");
     let job_id = jobs.submit_job(submit).await.expect("accepted").into_inner().job_id;
     for ended in [false, true] {
         if ended {

@@ -38,7 +38,7 @@ async fn with_history(size: usize, snapshot_entries: u64) -> Group {
     for number in 0..JOBS {
         let body = v1::Body { argv: vec!["sleep".to_owned(), number.to_string()], ..Default::default() };
         let job = v1::JobSpec { body: Some(body), ..Default::default() };
-        let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job: Some(job) };
+        let submit = v1::SubmitJobRequest::new(job, "u");
         let job_id = api.submit_job(Request::new(submit)).await.expect("accepted").into_inner().job_id;
         let cancel = v1::CancelJobRequest { request_id: proto::request_id(), user: "u".into(), job_id };
         api.cancel_job(Request::new(cancel)).await.expect("accepted");
@@ -359,7 +359,7 @@ async fn the_history_of_an_array_tells_of_tasks_that_were_cancelled_before_they_
     let body = v1::Body { argv: vec!["train".to_owned()], ..Default::default() };
     let array = v1::Array { ranges: ranges(0, 9), throttle: 0 };
     let job = v1::JobSpec { body: Some(body), array: Some(array), ..Default::default() };
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job: Some(job) };
+    let submit = v1::SubmitJobRequest::new(job, "u");
     let submitted = api(&group, 0).submit_job(Request::new(submit)).await;
     let array_job_id = submitted.expect("accepted").into_inner().job_id;
     let (request_id, user) = (proto::request_id(), "u".to_owned());
@@ -389,7 +389,7 @@ async fn the_tasks_of_an_array_tell_from_history_what_they_ran() {
     };
     let array = v1::Array { ranges: vec![v1::IndexRange { first: 0, last: TASKS - 1 }], throttle: 0 };
     let job = v1::JobSpec { body: Some(body), array: Some(array), ..Default::default() };
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job: Some(job) };
+    let submit = v1::SubmitJobRequest::new(job, "u");
     let submitted = api(&group, 0).submit_job(Request::new(submit)).await;
     let array = submitted.expect("accepted").into_inner().job_id;
     run_tasks(group.replica(0), JobId(array), TASKS).await;

@@ -20,8 +20,8 @@ async fn a_hostile_page_is_refused_and_changes_nothing() {
     let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
     for _ in 0..3 {
         let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
-        let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
-        let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+        let job = v1::JobSpec { body: Some(body), ..Default::default() };
+        let submit = v1::SubmitJobRequest::new(job, "u");
         api.submit_job(Request::new(submit)).await.expect("accepted");
     }
     let before = list(&api, "").await.expect("listed");
@@ -66,8 +66,8 @@ async fn pages_of_large_jobs_hold_fewer() {
     let mut jobs = std::collections::BTreeSet::new();
     for _ in 0..90 {
         let body = v1::Body { argv: vec![word.clone(); 60], ..Default::default() };
-        let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
-        let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+        let job = v1::JobSpec { body: Some(body), ..Default::default() };
+        let submit = v1::SubmitJobRequest::new(job, "u");
         jobs.insert(api.submit_job(Request::new(submit)).await.expect("accepted").into_inner().job_id);
     }
     let (mut page, mut pages) = (String::new(), 0);
@@ -113,8 +113,8 @@ async fn a_filter_leaves_out_what_does_not_fit() {
         let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
         let ranges = vec![v1::IndexRange { first: 0, last: tasks }];
         let array = (tasks > 0).then_some(v1::Array { ranges, throttle: 0 });
-        let job = Some(v1::JobSpec { body: Some(body), name: name.to_owned(), array, ..Default::default() });
-        let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: user.into(), job };
+        let job = v1::JobSpec { body: Some(body), name: name.to_owned(), array, ..Default::default() };
+        let submit = v1::SubmitJobRequest::new(job, user);
         api.submit_job(Request::new(submit)).await.expect("accepted").into_inner().job_id
     };
     let mut ann = Vec::new();

@@ -34,8 +34,8 @@ async fn replica_at(listen: &str, dir: &tempfile::TempDir, name: &str, join: Opt
 
 pub async fn submit(at: &Running, passed_on: bool) -> Result<u64, Status> {
     let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
-    let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+    let job = v1::JobSpec { body: Some(body), ..Default::default() };
+    let submit = v1::SubmitJobRequest::new(job, "u");
     let mut request = Request::new(submit);
     if passed_on {
         request.metadata_mut().insert(PASS_ON, "1".parse().expect("plain ASCII"));

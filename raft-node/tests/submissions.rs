@@ -11,8 +11,8 @@ use crate::support::Group;
 
 fn submission(argv: &[&str]) -> v1::SubmitJobRequest {
     let body = v1::Body { argv: argv.iter().map(|word| (*word).to_owned()).collect(), ..Default::default() };
-    let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
-    v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job }
+    let job = v1::JobSpec { body: Some(body), ..Default::default() };
+    v1::SubmitJobRequest::new(job, "u")
 }
 
 /// For each submission the job's id and whether it was replayed, or the reason of its refusal.

@@ -12,8 +12,8 @@ use crate::support::{Group, SOON, until};
 
 async fn submit(replica: &Replica) -> u64 {
     let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
-    let job = Some(v1::JobSpec { body: Some(body), ..Default::default() });
-    let submit = v1::SubmitJobRequest { request_id: proto::request_id(), user: "u".into(), job };
+    let job = v1::JobSpec { body: Some(body), ..Default::default() };
+    let submit = v1::SubmitJobRequest::new(job, "u");
     let api = Api::new(replica.clone(), Board::default(), "secret");
     api.submit_job(Request::new(submit)).await.expect("accepted").into_inner().job_id
 }

@@ -228,7 +228,7 @@ async fn request_of(asked: &Asked) -> Result<v1::SubmitJobRequest, Problem> {
     }
     let mut job = submission.into_spec()?;
     proto::trace::pass_on(traced, &mut job);
-    Ok(v1::SubmitJobRequest { request_id: asked.request_id()?, job: Some(job), user: asked.user.clone() })
+    Ok(v1::SubmitJobRequest { request_id: asked.request_id()?, job: Some(Box::new(job)), user: asked.user.clone() })
 }
 
 /// What can be done to a job that is there.

@@ -178,8 +178,7 @@ fn print(report: &Value) {
 
 async fn submit_load(global: &Global, servers: &[String], demand: &Demand) -> Result<Load, Failure> {
     let clients = demand.clients;
-    let request =
-        v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job(demand.bytes)), user: USER.to_owned() };
+    let request = v1::SubmitJobRequest::new(job(demand.bytes), USER);
     let connections = clients.div_ceil(CLIENTS_PER_CONNECTION);
     let connections: Vec<Client> = (0..connections).map(|_| fresh_client(global, servers)).collect::<Result<_, _>>()?;
     for client in &connections {
@@ -359,8 +358,7 @@ fn start(global: &Global, jobs: usize) -> Outcome {
             let began = Instant::now();
             let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
             let job = v1::JobSpec { name: "bench".to_owned(), body: Some(body), ..Default::default() };
-            let request =
-                v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(job), user: USER.to_owned() };
+            let request = v1::SubmitJobRequest::new(job, USER);
             let id = client.submit_job(request).await?.job_id;
             let key = format!("/state/{id}");
             let state = next_state(&mut states, &key, &["PENDING", "STARTING"]).await?;

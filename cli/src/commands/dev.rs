@@ -279,8 +279,7 @@ impl Dev {
     async fn preview(&self, spec: &v1::JobSpec) -> Result<v1::Why, proto::Error> {
         let deadline = tokio::time::Instant::now() + READY;
         loop {
-            let request =
-                v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec.clone()), user: user() };
+            let request = v1::SubmitJobRequest::new(spec.clone(), user());
             let why = self.client.preview_job(request).await?;
             if why.code != NO_CONTAINERS || tokio::time::Instant::now() > deadline {
                 return Ok(why);

@@ -124,7 +124,7 @@ pub async fn submit_and_stream(
     let quiet = view.quiet;
     let (many, retried) = (many_gpus(&spec), retried(&spec).map(|retried| format!(" {retried}")).unwrap_or_default());
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
-    let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec.clone()), user: user() };
+    let request = v1::SubmitJobRequest::new(spec.clone(), user());
     let reply = client.submit_job(request).await.map_err(refused)?;
     let job_id = reply.job_id;
     if !quiet {

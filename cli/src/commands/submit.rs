@@ -94,7 +94,7 @@ impl Submission<'_> {
 
     fn request(&self) -> v1::SubmitJobRequest {
         let request_id = self.request_id.clone().into();
-        v1::SubmitJobRequest { request_id, job: Some(self.spec.clone()), user: self.user.clone() }
+        v1::SubmitJobRequest { request_id, job: Some(Box::new(self.spec.clone())), user: self.user.clone() }
     }
 
     async fn submit(&self) -> Result<v1::SubmitJobReply, Failure> {
@@ -116,7 +116,8 @@ impl Submission<'_> {
         let first = request_id::submitted(self.client, &self.request_id).await;
         let then = first.map(|first| self.job.as_at(first, self.spec.clone())).filter(|then| *then != self.spec);
         for spec in then.into_iter().chain([self.job.former_spec(RETRIES)?]) {
-            if let Ok(reply) = self.client.submit_job(v1::SubmitJobRequest { job: Some(spec), ..self.request() }).await
+            if let Ok(reply) =
+                self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(spec)), ..self.request() }).await
             {
                 return Ok(Some(reply));
             }

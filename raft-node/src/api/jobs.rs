@@ -173,7 +173,7 @@ impl v1::jobs_server::Jobs for Api {
     async fn preview_job(&self, request: Request<v1::SubmitJobRequest>) -> Result<Response<v1::Why>, Status> {
         let (person, request) = requests::opened(request);
         let user = requests::user(person.as_ref(), &request.user)?;
-        let submit = spec::submit(request.job.unwrap_or_default(), self.replica.level())?;
+        let submit = spec::submit(*request.job.unwrap_or_default(), self.replica.level())?;
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let why = self.preview(state, user, submit).await;
         why.map(Response::new).map_err(|refusal| explained(refusal, person.as_ref()))

@@ -72,7 +72,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     let holder = request::Program { command: holder, script: String::new(), words: Vec::new() };
     runtime()?.block_on(async {
         let spec = described(&client, &line, program, holder).await?;
-        let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec.clone()), user: user() };
+        let request = v1::SubmitJobRequest::new(spec.clone(), user());
         let failed = |fault: Fault| fault.behind("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
         let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;

@@ -96,7 +96,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         let failed = |fault: Fault| fault.behind("Batch job submission failed");
         let spec = described(&client, &line, &name(&script), program(&line, script)).await.map_err(failed)?;
         let is_waited_for = line.has("wait");
-        let request = v1::SubmitJobRequest { request_id: proto::request_id(), job: Some(spec.clone()), user: user() };
+        let request = v1::SubmitJobRequest::new(spec.clone(), user());
         if line.has("test-only") {
             return preview(&client, request).await;
         }
