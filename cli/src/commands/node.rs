@@ -74,7 +74,7 @@ fn row(node: &v1::Node, format: Format) -> Row {
             node.kill.clone(),
             reason.collect::<Vec<_>>().join("; "),
         ],
-        // Of thousands of machines it would take longer than all else.
+        // With thousands of machines it would take a third of the time of a table.
         json: if matches!(format, Format::Json | Format::Jsonl) { proto::json::node(node) } else { Default::default() },
     }
 }
