@@ -60,11 +60,21 @@ impl ByHand {
     fn write_what_waits(&mut self, kept: &mut impl FnMut() -> bool) -> Result<(), LogError> {
         let Self(writer) = self;
         while writer.shared.check_running().is_ok() && kept() {
-            match writer.queue.try_recv() {
+            let request = match writer.queue.try_recv() {
                 Err(_) | Ok(Request::SaveVote { .. }) => break,
-                Ok(request) => writer.take(request)?,
+                Ok(request) => request,
+            };
+            let was_to_fail = next_sync_fails(writer);
+            match writer.take(request) {
+                // A full segment is synced before the next one begins. After a failed sync the log writes no more.
+                Err(_) if was_to_fail && !next_sync_fails(writer) => return Ok(()),
+                taken => taken?,
             }
         }
         writer.write()
     }
+}
+
+fn next_sync_fails(writer: &Writer) -> bool {
+    writer.shared.fail_next_sync.load(Ordering::Acquire)
 }
