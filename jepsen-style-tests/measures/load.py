@@ -1,7 +1,7 @@
 """Submissions, starts and memory of a small cluster."""
 import json, subprocess, sys, time
 
-from .cluster import ARES, cpu_s, rss_kib, say
+from .cluster import ARES, cpu_s, example, rss_kib, say
 
 # Jobs that wait at a time under the load whose jobs also end.
 LIVE = 100_000
@@ -35,6 +35,22 @@ def cost(cluster, options):
         client = us(report["cpu"] * report["seconds"])
         say(figure="cost", clients=clients, leader_us=spent[leader], followers_us=[cpu for at, cpu in enumerate(spent) if at != leader],
             client_us=client, sum_us=round(sum(spent) + client, 1), ops_per_s=report["ops_per_s"], errors=report["errors"])
+
+
+def floor(cluster, options):
+    with subprocess.Popen([example("floor")], stdout=subprocess.PIPE, text=True) as server:
+        try:
+            address = server.stdout.readline().strip()
+            for clients in (64, 256):
+                load = ["submit", "--clients", str(clients), "--seconds", str(options.seconds), "--no-check"]
+                before = cpu_s(server)
+                bare, whole = (json.loads(cluster.bench(*load, *to).communicate()[0]) for to in (["--servers", address], []))
+                us = lambda seconds: round(seconds * 1e6 / bare["acknowledged"], 1)
+                say(figure="floor", clients=clients, floor_per_s=bare["ops_per_s"], server_us=us(cpu_s(server) - before),
+                    client_us=us(bare["cpu"] * bare["seconds"]), ops_per_s=whole["ops_per_s"],
+                    ratio=round(whole["ops_per_s"] / bare["ops_per_s"], 2), errors=bare["errors"] + whole["errors"])
+        finally:
+            server.kill()
 
 
 def failover(cluster, options):
