@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use gpu_agent::agent::core::{Action, Core, Event, Launch, Listing};
 use gpu_agent::agent::part::Rank;
-use gpu_agent::agent::session::{PATIENCE, Session, Told, Troubles};
+use gpu_agent::agent::session::{PATIENCE, Session, Told, Troubles, for_registration, for_report};
 use gpu_agent::clock::boot_ms;
 use gpu_agent::shim::record::{Cause, Exit, Outcome, Used};
 use proto::{Client, Identity, reason, v1};
@@ -174,7 +174,7 @@ impl Agent {
             Action::Report(items) => {
                 let request = v1::ReportRequest { node_id: self.core.node_id(), epoch: self.core.epoch(), items };
                 self.ask(|client| async move {
-                    match client.report(request).await {
+                    match for_report(&client).report(request).await {
                         Ok(reply) => Event::Reported(reply.refusals),
                         Err(error) => Event::ReportFailed { stale_epoch: error.reason() == reason::EPOCH_STALE.name },
                     }
@@ -191,12 +191,12 @@ impl Agent {
         }
     }
 
-    fn register(&self, Listing { running, finished, dead, after_epoch }: Listing) {
+    fn register(&self, Listing { running, finished, dead, after_epoch, overtaken }: Listing) {
         let (machine, max_token) = (Some(facts(self.number)), self.max_token);
         let request =
             v1::RegisterRequest { machine, max_token, running, finished, dead, after_epoch, ..Default::default() };
         self.ask(|client| async move {
-            match client.register(request).await {
+            match for_registration(&client, overtaken).register(request).await {
                 Ok(reply) if reply.node_id == 0 => Event::Overtaken { epoch: reply.epoch },
                 Ok(reply) => Event::Registered(reply),
                 Err(_) => Event::RegisterFailed,

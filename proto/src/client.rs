@@ -58,6 +58,8 @@ pub struct Client {
     pub takes_ca: bool,
     /// See [`Client::staying`].
     stays: bool,
+    /// See [`Client::doubling_to`].
+    longest_attempt: Duration,
 }
 
 struct Shared {
@@ -117,12 +119,18 @@ impl Client {
             on_ended: None,
             takes_ca: false,
             stays: false,
+            longest_attempt: Duration::ZERO,
         }
     }
 
     /// The same client with other patience.
     pub fn with_patience(&self, patience: Patience) -> Self {
         Self { patience, ..self.clone() }
+    }
+
+    /// The same client, whose attempts get twice the time after each that used up its own, up to `longest_attempt`.
+    pub fn doubling_to(self, longest_attempt: Duration) -> Self {
+        Self { longest_attempt, ..self }
     }
 
     /// The same client, whose questions don't go to the replicas in turn but where its changes go. A short program then needs one

@@ -73,6 +73,10 @@ pub struct Retry {
     has_tried: bool,
     deadline_ms: u64,
     try_timeout_ms: u64,
+    /// See [`Retry::doubling_to`].
+    longest_try_ms: u64,
+    /// When the last attempt has used up its time.
+    try_ends_ms: u64,
 }
 
 impl Retry {
@@ -97,7 +101,14 @@ impl Retry {
             has_tried: false,
             deadline_ms,
             try_timeout_ms,
+            longest_try_ms: try_timeout_ms,
+            try_ends_ms: 0,
         }
+    }
+
+    /// Each attempt that uses up its time doubles that of the next ones, up to this.
+    pub fn doubling_to(self, longest_try_ms: u64) -> Self {
+        Self { longest_try_ms: longest_try_ms.max(self.try_timeout_ms), ..self }
     }
 
     /// Puts replicas that did not answer lately after all others.
@@ -121,6 +132,9 @@ impl Retry {
     pub fn step(&mut self, event: Event, now_ms: u64) -> Action {
         if now_ms >= self.deadline_ms || (self.servers.is_empty() && self.target.is_none()) {
             return Action::GiveUp;
+        }
+        if event == Event::Lost && now_ms >= self.try_ends_ms {
+            self.try_timeout_ms = self.try_timeout_ms.saturating_mul(2).min(self.longest_try_ms);
         }
         match event {
             Event::Ready => self.call(now_ms),
@@ -167,7 +181,9 @@ impl Retry {
         };
         self.asked.push(addr.clone());
         let share = (left / 2).max(TRY_MIN_MS);
-        Action::Call { addr, timeout_ms: self.try_timeout_ms.min(share).min(left).max(1) }
+        let timeout_ms = self.try_timeout_ms.min(share).min(left).max(1);
+        self.try_ends_ms = now_ms + timeout_ms;
+        Action::Call { addr, timeout_ms }
     }
 
     /// Drops the named leader that failed; without one, moves on in the list.
@@ -333,6 +349,19 @@ mod tests {
         retry.step(Event::Ready, 0);
         assert_eq!(retry.step(Event::Busy { retry_ms: 70 }, 1), Action::Wait { ms: 70 });
         assert_eq!(retry.step(Event::Ready, 71), call("a"));
+    }
+
+    #[test]
+    fn attempts_grow_only_by_those_that_used_up_their_time() {
+        let mut retry = Retry::new(vec!["a".into()], None, 0, 60_000, 1_000).doubling_to(4_000);
+        let (mut now, mut times) = (0, Vec::new());
+        for is_broken in [true, false, false, false, false] {
+            let Action::Call { timeout_ms, .. } = retry.step(Event::Ready, now) else { panic!("no call at {now} ms") };
+            times.push(timeout_ms);
+            now += if is_broken { 5 } else { timeout_ms };
+            retry.step(Event::Lost, now);
+        }
+        assert_eq!(times, [1_000, 1_000, 2_000, 4_000, 4_000]);
     }
 
     #[test]

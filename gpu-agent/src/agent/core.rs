@@ -62,6 +62,8 @@ pub struct Core {
     register_retry: Retry,
     /// Epoch of the newest registration of this node that the agent knows; 0 = none.
     newest_epoch: u64,
+    /// See [`Listing::overtaken`].
+    overtaken: u32,
     node_id: u32,
     epoch: u64,
     /// The leader knows a newer epoch of this node, or none.
@@ -102,6 +104,7 @@ impl Core {
             registration: Registration::Due,
             register_retry: Retry::NOW,
             newest_epoch: 0,
+            overtaken: 0,
             node_id: 0,
             epoch: 0,
             is_stale: false,
@@ -281,7 +284,7 @@ impl Core {
             Event::Overtaken { epoch } => {
                 self.registration = Registration::Due;
                 self.is_stale = true;
-                self.newest_epoch = epoch;
+                (self.newest_epoch, self.overtaken) = (epoch, self.overtaken.saturating_add(1));
             }
             Event::RegisterFailed => {
                 self.registration = Registration::Due;
@@ -377,7 +380,7 @@ impl Core {
         self.node_id = reply.node_id;
         self.epoch = reply.epoch;
         self.is_stale = false;
-        self.newest_epoch = reply.epoch;
+        (self.newest_epoch, self.overtaken) = (reply.epoch, 0);
         self.cluster_id = reply.cluster_id;
         self.heartbeat_ms = if reply.heartbeat_ms == 0 { HEARTBEAT_MS } else { reply.heartbeat_ms };
         self.keeper.new_epoch();
@@ -529,7 +532,7 @@ impl Core {
     }
 
     fn listing(&self, now: u64) -> Listing {
-        let mut listing = Listing { after_epoch: self.newest_epoch, ..Listing::default() };
+        let mut listing = Listing { after_epoch: self.newest_epoch, overtaken: self.overtaken, ..Listing::default() };
         listing.running.extend(self.left_alone.running());
         for (token, part) in &self.parts {
             let never = part.ranks.iter().all(|rank| matches!(rank, Rank::Ended(Outcome::NeverStarted)));

@@ -18,6 +18,8 @@ pub struct Listing {
     pub dead: Vec<u64>,
     /// Epoch of the newest registration known when this list was made; 0 = none.
     pub after_epoch: u64,
+    /// Registrations that were overtaken since the last one that was accepted.
+    pub overtaken: u32,
 }
 
 /// What an attempt's container has for its ranks.

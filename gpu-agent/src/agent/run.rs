@@ -38,7 +38,7 @@ use super::ports::Ports;
 use super::readers::ClusterTime;
 use super::remarks::{self, Clock};
 use super::renewal::Renewal;
-use super::session::{Session, Told, Troubles, with_advice};
+use super::session::{Session, Told, Troubles, for_report, with_advice};
 use super::shims::Shims;
 use super::turnover::Turnover;
 use super::undying::Undying;
@@ -368,7 +368,7 @@ impl Agent {
 
     fn report(&self, items: Vec<v1::ReportItem>) {
         let request = v1::ReportRequest { node_id: self.core.node_id(), epoch: self.core.epoch(), items };
-        let (client, events, troubles) = (self.client.clone(), self.senders.events.clone(), self.troubles.clone());
+        let (client, events, troubles) = (for_report(&self.client), self.senders.events.clone(), self.troubles.clone());
         tokio::spawn(async move {
             let event = match ages::report(&client, request).await {
                 Ok(reply) => Event::Reported(reply.refusals),

@@ -19,9 +19,24 @@ const OUTBOX: usize = 16;
 const RECONNECT: Duration = Duration::from_millis(200);
 /// Time limits for one attempt at one replica, and for a call with all its attempts.
 pub const PATIENCE: Patience = Patience { call: Duration::from_secs(15), attempt: Duration::from_secs(2) };
+/// The longest attempt of a call that waits for a commit, as a multiple of the usual one. A leader under load answers late, and
+/// each repetition adds to its load: with a fixed limit a large fleet would never let it recover.
+const MOST_PATIENT: u32 = 4;
 
 /// How often the log repeats a problem that lasts.
 const AGAIN: Duration = Duration::from_secs(60);
+
+/// The client for a report.
+pub fn for_report(client: &Client) -> Client {
+    client.with_patience(Patience { call: 2 * PATIENCE.call, ..PATIENCE }).doubling_to(MOST_PATIENT * PATIENCE.attempt)
+}
+
+/// The client for a registration after so many in a row were overtaken. One that is answered too late overtakes its own repetition;
+/// a single one is also overtaken after each restart of the agent.
+pub fn for_registration(client: &Client, overtaken: u32) -> Client {
+    let times = 2u32.saturating_pow(overtaken.saturating_sub(1)).min(MOST_PATIENT);
+    client.with_patience(Patience { call: times * PATIENCE.call, attempt: times * PATIENCE.attempt })
+}
 
 /// Problems that were logged lately: failing calls are repeated several times a second. Clones share the list.
 #[derive(Clone, Default)]

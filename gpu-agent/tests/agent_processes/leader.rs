@@ -32,6 +32,8 @@ pub struct State {
     pub takes_no_reports: bool,
     pub reports_refused: u64,
     pub supersede: bool,
+    /// Registrations and reports take effect at once, and are answered so much later.
+    pub answers_after: Duration,
     /// Generation of the cluster, at least 1.
     pub generation: u32,
     /// Name that belongs to another machine.
@@ -197,30 +199,10 @@ impl Agents for Leader {
     type SessionStream = Down;
 
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {
-        let request = request.into_inner();
-        let machine = request.machine.clone().unwrap_or_default();
-        let mut state = self.state();
-        if machine.name == state.taken {
-            return Err(proto::error::refusal(
-                proto::reason::IDENTITY_CONFLICT,
-                "the name is another machine's by now",
-            ));
+        let reply = self.take_registration(request.into_inner())?;
+        if reply.node_id != 0 {
+            self.commit().await;
         }
-        state.epochs += 1;
-        let id = machine.machine_id.to_vec();
-        let known = state.nodes.iter().position(|(known, _)| *known == id);
-        let at = known.unwrap_or_else(|| {
-            state.nodes.push((id, machine.name.clone()));
-            state.nodes.len() - 1
-        });
-        let reply = v1::RegisterReply {
-            node_id: at as u32 + 1,
-            epoch: state.epochs,
-            cluster_id: CLUSTER.into(),
-            heartbeat_ms: 200,
-            incarnation: state.generation.max(1),
-        };
-        state.registrations.push(request);
         Ok(Response::new(reply))
     }
 
@@ -258,6 +240,7 @@ impl Agents for Leader {
         let items = request.into_inner().items;
         let refusals = vec![String::new(); items.len()];
         self.state().reports.extend(items);
+        self.commit().await;
         Ok(Response::new(v1::ReportReply { refusals }))
     }
 
@@ -288,6 +271,40 @@ impl Agents for Leader {
 type DownSender = mpsc::Sender<Result<v1::LeaderMessage, Status>>;
 
 impl Leader {
+    fn take_registration(&self, request: v1::RegisterRequest) -> Result<v1::RegisterReply, Status> {
+        let machine = request.machine.clone().unwrap_or_default();
+        let mut state = self.state();
+        if machine.name == state.taken {
+            return Err(proto::error::refusal(
+                proto::reason::IDENTITY_CONFLICT,
+                "the name is another machine's by now",
+            ));
+        }
+        let incarnation = state.generation.max(1);
+        let reply =
+            v1::RegisterReply { cluster_id: CLUSTER.into(), heartbeat_ms: 200, incarnation, ..Default::default() };
+        // The repetition of one that was answered too late.
+        if !state.answers_after.is_zero() && request.after_epoch != state.epochs {
+            return Ok(v1::RegisterReply { epoch: state.epochs, ..reply });
+        }
+        state.epochs += 1;
+        let id = machine.machine_id.to_vec();
+        let known = state.nodes.iter().position(|(known, _)| *known == id);
+        let at = known.unwrap_or_else(|| {
+            state.nodes.push((id, machine.name.clone()));
+            state.nodes.len() - 1
+        });
+        state.registrations.push(request);
+        Ok(v1::RegisterReply { node_id: at as u32 + 1, epoch: state.epochs, ..reply })
+    }
+
+    async fn commit(&self) {
+        let time = self.state().answers_after;
+        if !time.is_zero() {
+            tokio::time::sleep(time).await;
+        }
+    }
+
     /// Acknowledges one heartbeat, naming all leases of the node.
     async fn answer(&self, message: &v1::AgentMessage, down: &DownSender) -> Option<(String, u64)> {
         let is_known = self.state().nodes.len() >= message.node_id as usize;

@@ -15,6 +15,7 @@ mod health;
 mod hindered;
 mod inherited;
 mod lacks;
+mod late;
 mod leader;
 mod leases;
 mod left;
@@ -78,6 +79,7 @@ fn main() -> ExitCode {
         frameworks::TESTS,
         inherited::TESTS,
         lacks::TESTS,
+        late::TESTS,
         limits::TESTS,
         health::TESTS,
         containers::TESTS,

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tonic::{Code, Response, Status};
 use trust::{AccessToken, Role, is_lasting};
 
-use super::{Client, Patience, Transport, has_met, never_connected};
+use super::{Client, Transport, has_met, never_connected};
 use crate::error::{Error, Failure};
 use crate::names;
 use crate::reason;
@@ -45,7 +45,7 @@ impl<'a> Attempts<'a> {
         Self {
             client,
             to_leader,
-            retry: retry(client.patience, servers.clone(), first, start).after_others(client.silent()),
+            retry: retry(client, servers.clone(), first, start).after_others(client.silent()),
             servers,
             began,
             heard: began,
@@ -196,7 +196,7 @@ impl<'a> Attempts<'a> {
         }
         // The known cluster is gone: the given address counts.
         self.client.known().members = None;
-        self.retry = retry(self.client.patience, self.client.shared.servers.clone(), Some(addr.to_owned()), 0);
+        self.retry = retry(self.client, self.client.shared.servers.clone(), Some(addr.to_owned()), 0);
         Some(Event::Ready)
     }
 
@@ -245,9 +245,10 @@ impl<'a> Attempts<'a> {
     }
 }
 
-fn retry(patience: Patience, servers: Vec<String>, first: Option<String>, start: usize) -> Retry {
+fn retry(client: &Client, servers: Vec<String>, first: Option<String>, start: usize) -> Retry {
     let ms = |time: Duration| time.as_millis() as u64;
-    Retry::new(servers, first, start, ms(patience.call), ms(patience.attempt))
+    Retry::new(servers, first, start, ms(client.patience.call), ms(client.patience.attempt))
+        .doubling_to(ms(client.longest_attempt))
 }
 
 /// What a failed attempt means for the next one; `None`: a refusal that another attempt would only repeat.

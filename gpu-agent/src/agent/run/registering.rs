@@ -8,7 +8,7 @@ use super::Agent;
 use crate::agent::admission;
 use crate::agent::containers::{Kind, LABEL};
 use crate::agent::core::{Event, Listing};
-use crate::agent::session::{another_cluster, is_final, is_removed, with_advice};
+use crate::agent::session::{another_cluster, for_registration, is_final, is_removed, with_advice};
 use crate::agent::{Error, Left, ages};
 
 /// A registration with more labels is refused.
@@ -30,8 +30,8 @@ impl Agent {
             instance: self.identity.instance.to_vec().into(),
             has_other_name: first && self.other_name().is_some(),
         };
-        let (client, events, refusals) =
-            (self.client.clone(), self.senders.events.clone(), self.senders.refusals.clone());
+        let client = for_registration(&self.client, listing.overtaken);
+        let (events, refusals) = (self.senders.events.clone(), self.senders.refusals.clone());
         let (generation, troubles) = (self.joined.generation, self.troubles.clone());
         let (servers, known) = (self.options.servers.clone(), self.joined.cluster.clone());
         let (membership, name) = (self.identity.membership.clone(), self.facts.name.clone());
