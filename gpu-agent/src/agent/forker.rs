@@ -96,7 +96,8 @@ impl Forker {
         }
         let mut command = Command::new(&self.shim[0]);
         command.args(&self.shim[1..]).arg(FORKER).stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
-        let child = command.spawn()?;
+        // Otherwise the C library of each fork looks up the same functions anew. Jobs don't inherit it.
+        let child = command.env("LD_BIND_NOW", "1").spawn()?;
         drop(command);
         if matches!(recv(&socket, &mut [0; 8], RecvFlags::empty()), Ok((1.., _))) {
             return Ok(Running { socket, child });

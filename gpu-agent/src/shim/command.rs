@@ -79,7 +79,7 @@ fn sets_variable(word: &str) -> bool {
 }
 
 /// By this process's PATH and directory.
-pub fn find(program: &str) -> Option<PathBuf> {
+fn find(program: &str) -> Option<PathBuf> {
     find_in(program, &std::env::var_os("PATH").unwrap_or_default(), Path::new(""))
 }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::fchown;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::errno::Errno;
@@ -235,9 +235,9 @@ struct Child<'a> {
 
 impl Child<'_> {
     /// Returns only on failure.
-    fn become_the_command(&self) -> Result<Infallible, Refused> {
+    fn become_the_command(mut self) -> Result<Infallible, Refused> {
         self.prepare().map_err(Refused::at(STEP_RIGHTS))?;
-        let mut env = self.image.env.clone();
+        let mut env = std::mem::take(&mut self.image.env);
         let files = self.ends.files.as_ref();
         let open_sinks = || files.map(|way| Sinks::open(&self.spec.attached, way, &self.spec.node)).unwrap_or_default();
         let (told, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
@@ -266,19 +266,19 @@ impl Child<'_> {
                 let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
             }
         }
-        // execvpe searches this process's PATH, so it must be the job's.
-        // SAFETY: this process has one thread.
-        unsafe { std::env::set_var("PATH", env.get("PATH").map_or("", String::as_str)) };
+        let path = env.get("PATH").map_or("", String::as_str);
         let env: Vec<CString> =
-            env.into_iter().filter_map(|(name, value)| CString::new(format!("{name}={value}")).ok()).collect();
-        let found = command::find(&self.spec.argv[0]);
-        let run = match found.as_deref().is_some_and(command::names_no_program) {
-            true => Err(Errno::ENOENT),
-            false => {
-                sinks.take_output();
-                self.execute(found, &env)
-            }
-        };
+            env.iter().filter_map(|(name, value)| CString::new([name, "=", value].concat()).ok()).collect();
+        let found = command::find_in(&self.spec.argv[0], path.as_ref(), Path::new(""));
+        let is_broken = found.as_deref().is_some_and(command::names_no_program);
+        if !is_broken {
+            sinks.take_output();
+            self.execute_found(found, &env);
+        }
+        // execvpe and the explanation search this process's PATH, so it must be the job's.
+        // SAFETY: this process has one thread.
+        unsafe { std::env::set_var("PATH", path) };
+        let run = if is_broken { Err(Errno::ENOENT) } else { self.execute(&env) };
         run.map_err(|errno| {
             let image = self.spec.inside.as_ref().map(|inside| format!("image {}", inside.image));
             let place = image.as_ref().unwrap_or(&self.spec.node);
@@ -286,13 +286,17 @@ impl Child<'_> {
         })
     }
 
-    /// Returns only on failure. `found`: the first file of the command's name in PATH.
-    fn execute(&self, found: Option<PathBuf>, env: &[CString]) -> nix::Result<Infallible> {
+    /// The short way: each directory that execvpe tries in vain costs half an exec. `found`: the first file of the command's name
+    /// in PATH. Returns only on failure.
+    fn execute_found(&self, found: Option<PathBuf>, env: &[CString]) {
         let found = found.filter(|_| self.script.is_none());
         if let Some(Ok(path)) = found.map(|path| CString::new(path.into_os_string().into_vec())) {
-            // Each directory that execvpe tries in vain costs half an exec.
             let _ = execve(&path, &self.image.argv, env);
         }
+    }
+
+    /// Returns only on failure.
+    fn execute(&self, env: &[CString]) -> nix::Result<Infallible> {
         let program = attached::program(self.script.as_ref(), &self.image.argv[0]);
         let script = self.script.as_ref();
         if let Some(argv) = script.and_then(|script| attached::by_interpreter(script, &program, &self.image.argv)) {

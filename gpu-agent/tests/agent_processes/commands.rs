@@ -1,4 +1,4 @@
-//! Commands that can't be started, in words on which their user can act.
+//! How a command is found, and why it can't be started, in words on which its user can act.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -8,7 +8,7 @@ use crate::leader::{Leader, lease};
 use crate::site::Site;
 use crate::tests;
 
-tests![a_command_that_can_not_start_says_what_to_change];
+tests![a_command_that_can_not_start_says_what_to_change, a_command_is_searched_in_the_path_of_its_job];
 
 async fn a_command_that_can_not_start_says_what_to_change() {
     let leader = Leader::start().await;
@@ -50,4 +50,37 @@ async fn a_command_that_can_not_start_says_what_to_change() {
             assert!(failed.why.contains(word), "{word:?} is not in {:?}", failed.why);
         }
     }
+}
+
+async fn a_command_is_searched_in_the_path_of_its_job() {
+    let (leader, mut site) = (Leader::start().await, Site::new("gpu1"));
+    site.start(&leader.addr);
+    leader.registered(1).await;
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    for (at, name, text, mode) in [
+        (0, "first", "#!/bin/sh\nexit 11\n", 0o755),
+        (1, "first", "#!/bin/sh\nexit 1\n", 0o755),
+        (0, "shadowed", "#!/bin/sh\nexit 1\n", 0o644),
+        (1, "shadowed", "#!/bin/sh\nexit 12\n", 0o755),
+        (1, "bare", "exit 13\n", 0o755),
+        (1, "plain", "#!/bin/sh\n", 0o644),
+    ] {
+        let (dir, file) = (dirs[at].path(), dirs[at].path().join(name));
+        std::fs::write(&file, text).unwrap();
+        std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o755)).unwrap();
+        std::fs::set_permissions(file, std::fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let path = format!("{}:{}", dirs[0].path().display(), dirs[1].path().display());
+    let start = |token: u64, name: &str| {
+        let env = [("PATH".to_owned(), path.clone())].into();
+        leader.set_body(JobBody { job_id: token, argv: vec![name.to_owned()], env, ..Default::default() });
+        leader.grant("gpu1", lease(token), &[]);
+    };
+    for (token, name, code) in [(521, "first", 11), (522, "shadowed", 12), (523, "bare", 13)] {
+        start(token, name);
+        assert_eq!(leader.exits(token).await[0].exit.as_ref().unwrap().code, code, "{name}");
+    }
+    start(524, "plain");
+    let why = leader.failure(524).await.why;
+    assert!(why.contains(&format!("chmod +x {}", dirs[1].path().join("plain").display())), "{why}");
 }

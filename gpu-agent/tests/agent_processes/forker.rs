@@ -44,6 +44,7 @@ async fn a_forker_that_is_killed_or_stopped_costs_no_job() {
     signal(second, "STOP");
     // A shell's `wait` needs SIGCHLD, which the forker ignores.
     succeeds(&leader, 963, &["sh", "-c", "! grep -q '^SigIgn:.*[13579bdf]....$' /proc/self/status"]).await;
+    succeeds(&leader, 965, &["sh", "-c", "test -z \"$LD_BIND_NOW\""]).await;
 
     site.kill_agent();
     until("it ends with its agent", || !is_alive(second)).await;
