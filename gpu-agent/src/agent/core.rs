@@ -1,7 +1,7 @@
 //! The agent's whole behaviour as one pure step: `step(event, now) -> actions`. It uses no socket, file, process or
 //! clock; `now` is ms of CLOCK_BOOTTIME. The shell (`run`) turns actions into I/O, and I/O into events.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::{reason, v1};
 
@@ -432,11 +432,13 @@ impl Core {
         if newer && ours && self.serves() {
             self.seen = (set.incarnation, set.index);
             self.bodies.extend(set.bodies.into_iter().map(|body| (body.job_id, body)));
-            self.bodies.retain(|job, _| set.leases.iter().any(|lease| lease.job_id == *job));
+            let jobs: BTreeSet<u64> = set.leases.iter().map(|lease| lease.job_id).collect();
+            self.bodies.retain(|job, _| jobs.contains(job));
+            let begun: BTreeSet<u64> = set.begun.into_iter().collect();
             for lease in &set.leases {
                 self.learn(lease);
                 // This agent has forgotten a start of its own: the machine was set back to a snapshot with its memory.
-                if set.begun.contains(&lease.token) && self.is_to_start(lease) {
+                if begun.contains(&lease.token) && self.is_to_start(lease) {
                     self.finish(lease.token, Finished { at: now, ..Finished::default() });
                     self.want_registration();
                 }

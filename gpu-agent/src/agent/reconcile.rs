@@ -89,8 +89,7 @@ fn signal_of(lease: &DesiredLease) -> u8 {
 }
 
 fn gpu_in_use(lease: &DesiredLease, actual: &BTreeMap<u64, Part>) -> bool {
-    let mut busy = actual.values().filter(|part| part.is_alive()).flat_map(|part| &part.gpus);
-    busy.any(|gpu| lease.gpu_uuids.contains(gpu))
+    lease.gpu_uuids.iter().any(|gpu| actual.values().any(|part| part.has(gpu) && part.is_alive()))
 }
 
 #[cfg(test)]
