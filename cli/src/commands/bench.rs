@@ -210,8 +210,7 @@ async fn submit_load(global: &Global, servers: &[String], demand: &Demand) -> Re
         load.cancelled += worker.cancelled;
         load.errors += worker.errors;
         load.first_error = load.first_error.or(worker.first_error);
-        // All histograms have the same bounds, so adding can't fail.
-        let _ = load.latency_us.add(worker.latency_us);
+        worker.latency_us.into_iter().for_each(|took| load.latency_us.saturating_record(took));
     }
     load.took = began.elapsed();
     load.cpu = cpu_time().saturating_sub(cpu_before);
@@ -240,7 +239,8 @@ fn histogram() -> Histogram<u64> {
 struct Worker {
     acknowledged: Vec<Acknowledged>,
     cancelled: usize,
-    latency_us: Histogram<u64>,
+    /// Of each call. A histogram for each client would take more of the processor's caches than the calls do.
+    latency_us: Vec<u64>,
     errors: u64,
     first_error: Option<String>,
 }
@@ -253,7 +253,7 @@ async fn closed_loop(
     load_began: Instant,
 ) -> Worker {
     let mut worker =
-        Worker { acknowledged: Vec::new(), cancelled: 0, latency_us: histogram(), errors: 0, first_error: None };
+        Worker { acknowledged: Vec::new(), cancelled: 0, latency_us: Vec::new(), errors: 0, first_error: None };
     let (mut request, mut waiting) = (v1::SubmitJobsRequest { jobs }, VecDeque::new());
     while Instant::now() < until && worker.acknowledged.len() < most {
         while share.is_some_and(|share| waiting.len() >= share)
@@ -265,7 +265,7 @@ async fn closed_loop(
         let began = Instant::now();
         let answers = call(&client, &request).await;
         if answers.iter().any(Result::is_ok) {
-            worker.latency_us.saturating_record(began.elapsed().as_micros() as u64);
+            worker.latency_us.push(began.elapsed().as_micros() as u64);
         }
         let at_us = load_began.elapsed().as_micros() as u64;
         for answer in answers {
