@@ -39,16 +39,17 @@ def hyperqueue_per_s(python, count, directory):
 def tasks(options):
     with Cluster(agents=options.machines or 1) as cluster:
         count = options.jobs or 2_000
+        indexes = f"0-{count - 1}" + (f"%{options.at_once}" if options.at_once else "")
         for _ in range(options.rounds or 3):
             floor = floor_per_s(1_000)
             used = lambda: (machine_cpu_s(), sum(cluster.cpu_all_s()), sum(map(cpu_s, cluster.agents)))
             before, began = used(), time.monotonic()
-            array = cluster.ares("submit", "--array", f"0-{count - 1}", "--", "true")
+            array = cluster.ares("submit", "--array", indexes, "--", "true")
             if subprocess.run([ARES, "wait", str(array)], env=cluster.env, capture_output=True).returncode != 0:
                 sys.exit("not all tasks succeeded")
             per_s = count / (time.monotonic() - began)
             whole, replicas, agents = (round((after - was) * 1e3 / count, 2) for after, was in zip(used(), before))
             peer = options.hyperqueue and hyperqueue_per_s(options.hyperqueue, count, cluster.dir)
             beside = {"hyperqueue_per_s": round(peer), "ratio": round(per_s / peer, 2)} if peer else {}
-            say(figure="tasks", tasks=count, machines=len(cluster.agents), per_s=round(per_s), floor_per_s=round(floor), cpu_ms=whole,
-                replicas_cpu_ms=replicas, agents_cpu_ms=agents, **beside)
+            say(figure="tasks", tasks=count, machines=len(cluster.agents), at_once=options.at_once, per_s=round(per_s),
+                floor_per_s=round(floor), cpu_ms=whole, replicas_cpu_ms=replicas, agents_cpu_ms=agents, **beside)
