@@ -118,6 +118,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     // Services start with a limit of 1,024 open files. `ares dev` leaves this to its agent, which records the original
     // limit for the ranks.
     descriptors::raise();
+    descriptors::keep_inherited();
     let (largest_file, cpu_seconds) = (file_size::raise(), cpu_time::raise());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(api_threads()).enable_all().build()?;
     runtime.block_on(async {

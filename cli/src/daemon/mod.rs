@@ -133,8 +133,8 @@ fn runs(program: &Path) -> bool {
 /// Becomes a new process with these arguments, and with these variables beside the present ones; returns only if that
 /// fails.
 pub fn start_again(args: impl IntoIterator<Item = OsString>, variables: &[(&str, &Path)]) -> Failure {
-    // A new agent records the limit for its ranks.
-    descriptors::set(descriptors::before());
+    // A new agent records the limit for its ranks, and goes on holding what this one was given.
+    descriptors::restore();
     let error = Command::new(program()).args(args).envs(variables.iter().copied()).exec();
     Failure::new(FAILURE, format!("ares does not start again: {error}")).advise("type the same command again")
 }

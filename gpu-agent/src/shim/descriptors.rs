@@ -1,12 +1,41 @@
 //! The limit of open files. The agent needs several for each rank and each reader of a log, a replica one for each
 //! connection: both raise their soft limit to the hard one. Ranks get the limit that the agent was started with, since
 //! a program that uses select(2) breaks above 1024.
+//!
+//! Files that were open when a daemon began, such as the lock of `flock`, are its own: no program that it starts gets them.
 
+use std::os::fd::RawFd;
 use std::sync::OnceLock;
 
+use nix::libc::{F_GETFD, F_SETFD, FD_CLOEXEC, fcntl};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 static BEFORE: OnceLock<u64> = OnceLock::new();
+static INHERITED: OnceLock<Vec<RawFd>> = OnceLock::new();
+
+/// Keeps the files that this process has inherited from the programs that it starts, but for input, output and errors.
+pub fn keep_inherited() {
+    let inherited = INHERITED.get_or_init(|| {
+        let open = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
+        let open = open.filter_map(|file| file.file_name().to_str()?.parse().ok());
+        // SAFETY: only asks for a flag; a number that is not open any more gives an error.
+        open.filter(|file| *file > 2 && unsafe { fcntl(*file, F_GETFD) } == 0).collect()
+    });
+    set_flags(inherited, FD_CLOEXEC);
+}
+
+/// Undoes [`keep_inherited`] and [`raise`], before this process becomes a new one of the same daemon.
+pub fn restore() {
+    set(before());
+    set_flags(INHERITED.get().map_or(&[], Vec::as_slice), 0);
+}
+
+fn set_flags(files: &[RawFd], flags: i32) {
+    for file in files {
+        // SAFETY: the file stays open, and no value of this program owns it.
+        unsafe { fcntl(*file, F_SETFD, flags) };
+    }
+}
 
 /// Raises the soft limit of this process; call it once.
 pub fn raise() {

@@ -12,6 +12,7 @@ tests![
     a_job_is_not_spared_as_its_agent_is,
     a_job_writes_core_dumps_only_if_it_asks_for_them,
     a_job_hears_the_signals_that_its_agent_ignores,
+    a_job_gets_no_file_that_its_agent_has_inherited,
 ];
 
 async fn a_limit_on_files_ends_no_job_and_its_log_names_it() {
@@ -76,4 +77,18 @@ async fn a_job_hears_the_signals_that_its_agent_ignores() {
     let log = site.log(606, 0);
     let ignored = log.trim().strip_prefix("SigIgn:").and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
     assert_eq!(ignored.map(|mask| mask & KEYBOARD_AND_HANGUP), Some(0), "{log}");
+}
+
+/// Its user may have no right to the file; and a lock on it would keep the next agent from starting.
+async fn a_job_gets_no_file_that_its_agent_has_inherited() {
+    let leader = Leader::start().await;
+    let mut site = Site::with("n1", &["root", "open_file"]);
+    site.start(&leader.addr);
+    for (token, ranks) in [(607, 1), (608, 2)] {
+        let of_job_and_shim = ["sh", "-c", "echo /proc/self/fd/77* /proc/$PPID/fd/77* /proc/self/fd/2*"];
+        leader.grant("n1", proto::v1::DesiredLease { ranks, ..lease(token) }, &of_job_and_shim);
+        leader.exits(token).await;
+        let log = site.log(token, 0);
+        assert!(log.matches("/77* ").count() == 2 && log.ends_with("/2\n"), "{log}");
+    }
 }

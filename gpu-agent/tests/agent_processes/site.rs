@@ -301,6 +301,9 @@ pub fn agent_main(args: &[String]) -> i32 {
                     unsafe { nix::sys::signal::signal(ignored, SigHandler::SigIgn) }.unwrap();
                 }
             }
+            // As `77<>FILE` of a shell: not closed when a program starts.
+            // SAFETY: no file has this number yet.
+            "open_file" => assert_eq!(unsafe { nix::libc::dup2(0, 77) }, 77),
             "no_timers" => setrlimit(Resource::Sigpending, Rlimit { current: Some(0), maximum: Some(0) }).unwrap(),
             "spared" => std::fs::write("/proc/self/oom_score_adj", "-500").unwrap(),
             "weak" => options.containment = Some(Containment::Weak),

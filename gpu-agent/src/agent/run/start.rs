@@ -79,6 +79,7 @@ impl Agent {
             );
         }
         descriptors::raise();
+        descriptors::keep_inherited();
         memory::spare();
         let cpu_seconds = cpu_time::raise();
         let files = Files::watched().map_err(Error::io("thread"))?;
