@@ -69,7 +69,10 @@ impl Forker {
             }
             match state.running.as_ref().map(|running| send(&running.socket, &packet, files)) {
                 Some(Ok(())) => return true,
-                Some(Err(Errno::PIPE | Errno::CONNRESET)) => state.retire(),
+                Some(Err(Errno::PIPE | Errno::CONNRESET)) => {
+                    tracing::warn!("the process that starts shims (--forker) was killed: a new one takes its place");
+                    state.retire();
+                }
                 _ => break,
             }
         }

@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::prctl;
 use nix::sys::signal::{SigHandler, Signal, signal};
 use nix::unistd::{ForkResult, fork};
 use rustix::io::Errno;
@@ -62,6 +63,8 @@ pub(super) fn main() -> io::Result<()> {
     // Its own PID namespace, if it may give a child another one and return to this.
     let namespace = File::open("/proc/self/ns/pid").ok().filter(|own| setns(own, CloneFlags::CLONE_NEWPID).is_ok());
     let socket = take_stdin()?;
+    // One that was stopped would not notice the end of its agent. Forks don't inherit this.
+    prctl::set_pdeathsig(Signal::SIGCONT)?;
     // Found once for all its forks.
     clock::ahead_ms();
     clock::boot_ms();

@@ -46,6 +46,7 @@ async fn a_forker_that_is_killed_or_stopped_costs_no_job() {
     succeeds(&leader, 963, &["sh", "-c", "! grep -q '^SigIgn:.*[13579bdf]....$' /proc/self/status"]).await;
     succeeds(&leader, 965, &["sh", "-c", "test -z \"$LD_BIND_NOW\""]).await;
 
+    signal(second, "STOP");
     site.kill_agent();
     until("it ends with its agent", || !is_alive(second)).await;
     assert!(shim.is_alive());
