@@ -36,6 +36,7 @@ mod global;
 mod habits;
 mod hints;
 mod job;
+mod last_words;
 mod lines;
 mod logging;
 mod many;

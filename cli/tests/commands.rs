@@ -18,6 +18,7 @@ mod finding;
 mod health;
 mod http;
 mod inside;
+mod interrupted;
 mod lacking;
 mod mail;
 mod many;

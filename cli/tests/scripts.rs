@@ -142,6 +142,12 @@ fn sweeps(cluster: &Cluster, here: &Path) {
     let braces = in_dir(cluster, here, &["submit", "--dry-run", "--each-line", "params.txt", "--", "echo", "{}"], &[]);
     assert!(braces.err.contains("leave it out") && !braces.err.contains("INDEX"), "{braces:?}");
 
+    for (kib, has) in [(270, "has 270 KiB"), (600, "has 600 KiB"), (9_000, "has 9000 KiB")] {
+        write(here, "long.txt", &format!("{}\n", "x".repeat(1_023)).repeat(kib));
+        let long = in_dir(cluster, here, &["submit", "--each-line", "long.txt", "--", "echo"], &[]);
+        long.code(2).says(&[has, "it may have 256", "Split the file"]);
+    }
+
     write(here, "params.json", "[{\"lr\": 1e-4, \"amp\": true}, \"a b\"]");
     let options = ["--from-json", "params.json", "--array", "0", "--", "sh", "-c", "echo \"$ARES_TASK_ITEM $*\"", "x"];
     let part = submitted(cluster, here, &options);

@@ -16,6 +16,7 @@ use crate::connect::level::needs_level;
 use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::job::submission::refused;
+use crate::last_words::LastWords;
 use crate::output::{self, Format};
 use crate::selectors::{Found, Target, Tasks, Word};
 use crate::texts::again::{Ended, later};
@@ -303,6 +304,9 @@ async fn submit(
             after: after.to_vec(),
             afresh,
         };
+        let _words = LastWords::are(&format!(
+            "ares: interrupted; job {job_id} may have been submitted again. ares queue --me lists yours."
+        ));
         let reply = client.resubmit_job(request).await.map_err(refused)?;
         // At once, so that no id is lost if a later call fails.
         eprintln!("{}", told(reply.job_id, job_id, ranges));

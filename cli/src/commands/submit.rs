@@ -10,10 +10,11 @@ use crate::Global;
 use crate::array;
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, user};
-use crate::exit::{Failure, Outcome, TIMED_OUT, UNWRITTEN};
+use crate::exit::{Failure, Outcome, TIMED_OUT, UNWRITTEN, sentence};
 use crate::hints::{self, slips};
 use crate::job::submission::{refused, within_level};
 use crate::job::{JobArgs, directory, request_id, sweep};
+use crate::last_words::LastWords;
 use crate::output::{self, Format};
 use crate::peek::is_waiting;
 use crate::texts::accepted::{hopeless, launched_twice, many_gpus, retried, unlimited};
@@ -61,7 +62,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
             let why = client.preview_job(submission.request()).await.map_err(refused)?;
             return Ok(preview(&why, global.output));
         }
+        let again = submission.again();
+        let mut words =
+            LastWords::are(&format!("ares: interrupted; the job may have been submitted. {}.", sentence(&again)));
         let reply = submission.submit().await?;
+        words.change(&format!("ares: interrupted; job {} was submitted.", reply.job_id));
         submission.report(&reply, global.output).await
     })
 }
@@ -125,13 +130,20 @@ impl Submission<'_> {
         Ok(None)
     }
 
+    /// What to do if it is not known whether the cluster has the job.
+    fn again(&self) -> String {
+        format!("repeat it with --request-id {}: it takes effect once", proto::request_text(&self.request_id))
+    }
+
     /// The refusal, with what to do.
     async fn refusal(&self, error: proto::Error) -> Failure {
         let is_used = error.reason() == proto::reason::REQUEST_MISMATCH.name;
         let failure = refused(error);
         if failure.code == TIMED_OUT {
-            let request_id = proto::request_text(&self.request_id);
-            return failure.advise(format!("repeat it with --request-id {request_id}: it takes effect once"));
+            return failure.advise(self.again());
+        }
+        if let Some(too_long) = self.spec.body.as_ref().and_then(|body| sweep::too_long(body, &failure)) {
+            return too_long;
         }
         let holder = match is_used {
             true => request_id::holder(self.client, &self.request_id, &self.spec).await,

@@ -1,13 +1,16 @@
 //! Files of sweeps: a task for each line, or for each element of a JSON list.
 
-use gpu_agent::agent::item::words;
+use gpu_agent::agent::item::{Item, words};
 use proto::json::item_line;
-use proto::v1;
+use proto::{Message, v1};
 use serde_json::value::RawValue;
 
 use crate::excerpt::Source;
 use crate::exit::Failure;
 use crate::words::counted;
+
+/// What a cluster takes of a job's command, variables and items together.
+const MOST_KIB: usize = 256;
 
 /// What the tasks of an array are about.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,9 +27,11 @@ pub struct Items {
 pub fn lines(source: &Source) -> Result<Items, Failure> {
     let (mut items, mut begin) = (Vec::new(), 0);
     for line in source.text.split_inclusive('\n') {
-        let item = line.trim();
+        // Files that were joined have a byte order mark each.
+        let rest = line.trim_start_matches('\u{feff}').trim_start();
+        let item = rest.trim_end();
         if let Err(quote) = words(item) {
-            let at = begin + (line.len() - line.trim_start().len()) + quote;
+            let at = begin + (line.len() - rest.len()) + quote;
             return Err(source.wrong(&(at..at + 1), "this quote is not closed").advise(
                 "a line is split into words as by a shell: write \\' for an apostrophe, or give whole texts in a list to --from-json",
             ));
@@ -44,6 +49,20 @@ pub fn comments(body: &v1::Body) -> Option<String> {
     (count > 0).then(|| {
         let lines = counted(u32::try_from(count).unwrap_or(u32::MAX), "line");
         format!("--each-line makes a task of each line, also of {lines} with # in front: leave out comments.")
+    })
+}
+
+/// The refusal of a job's size in other words, if the items are most of it.
+pub fn too_long(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
+    let bytes = body.attached.as_ref()?.items.len();
+    // The state, the log and gRPC have a limit each, and the highest one that is passed refuses it.
+    let is_size = refusal.reason == proto::reason::TOO_LARGE.name
+        || ["env and cwd hold ", "message length too large"].iter().any(|told| refusal.message.contains(told));
+    (is_size && 2 * bytes > body.encoded_len()).then(|| {
+        let message = format!("the sweep has {} KiB; with its command it may have {MOST_KIB}", bytes.div_ceil(1_024));
+        Failure { reason: refusal.reason.clone(), ..Failure::usage(message) }.advise(
+            "split the file, or let each task look its line up: ares submit --array 1-N -- sh -c 'train $(sed -n \"${ARES_TASK_INDEX}p\" FILE)'",
+        )
     })
 }
 
@@ -68,6 +87,11 @@ pub fn elements(source: &Source) -> Result<Items, Failure> {
 }
 
 fn all(source: &Source, items: Vec<&str>, are_json: bool) -> Result<Items, Failure> {
+    let has_nul = |item: &&str| Item::read(item, are_json).words.iter().any(|word| word.contains('\0'));
+    if let Some(index) = items.iter().position(has_nul) {
+        let name = &source.name;
+        return Err(Failure::usage(format!("task {index} of {name} has a NUL character, which no process can take")));
+    }
     match u32::try_from(items.len()) {
         Ok(count) if count > 0 => Ok(Items { name: source.name.clone(), text: items.join("\n"), count, are_json }),
         Ok(_) => Err(Failure::usage(format!("{} is empty, and so names no task", source.name))),
@@ -94,6 +118,7 @@ mod tests {
             told(lines(&source("a\n  it's\n"))),
             Err("p, line 2, column 5: this quote is not closed".to_owned())
         );
+        assert_eq!(told(lines(&source("a\n\u{feff}b\n"))), Ok(("a\nb".to_owned(), 2)));
         assert_eq!(told(lines(&source("\n"))), Err("p is empty, and so names no task".to_owned()));
     }
 
@@ -116,6 +141,8 @@ mod tests {
             assert_eq!(told(elements(&source(text))), Ok((items.to_owned(), count)), "{text}");
         }
         assert_eq!(told(elements(&source("{\"a\": 1}"))), Err("p has one value, not a list of them".to_owned()));
+        let nul = told(elements(&source("[\"a\", [\"b\\u0000\"]]"))).expect_err("no process takes it");
+        assert!(nul.starts_with("task 1 of p has a NUL"), "{nul}");
         let wrong = told(elements(&source("[1,\n 2 3]"))).expect_err("no comma");
         assert!(wrong.starts_with("p, line 2, column ") && wrong.contains("expected `,` or `]`"), "{wrong}");
     }

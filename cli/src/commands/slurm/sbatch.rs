@@ -11,6 +11,7 @@ use crate::connect::follow::{Follower, until_ended};
 use crate::connect::{client, runtime, user};
 use crate::excerpt::Source;
 use crate::exit::of_job;
+use crate::last_words::LastWords;
 use crate::lines::slurms;
 use crate::output::while_read;
 use crate::slurm::fault::Fault;
@@ -100,6 +101,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         if line.has("test-only") {
             return preview(&client, request).await;
         }
+        let words = LastWords::are("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
         let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;
         let told = match (line.has("parsable"), line.has("quiet")) {
             (true, _) => format!("{}\n", reply.job_id),
@@ -107,6 +109,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
             (false, false) => format!("Submitted batch job {}\n", reply.job_id),
         };
         while_read(told.as_bytes())?;
+        drop(words);
         if !reply.hopeless.is_empty() {
             eprintln!("sbatch: job {} waits for other machines: {}", reply.job_id, reply.hopeless);
         }
