@@ -8,14 +8,13 @@ use proto::reason;
 
 use crate::exit::Failure;
 use crate::progress::{Progress, bar};
-use crate::selectors::Target;
 use crate::words::counted;
 
 /// Calls at a time.
 const AT_ONCE: usize = 64;
 
 /// Returns what the changes did, and the exit code. A job that has ended in the meantime is no failure.
-pub async fn change<T, F>(targets: Vec<Target>, change: impl Fn(Target) -> F) -> (Vec<T>, ExitCode)
+pub async fn change<J, T, F>(targets: Vec<J>, change: impl Fn(J) -> F) -> (Vec<T>, ExitCode)
 where
     F: Future<Output = Result<T, Failure>>,
 {
@@ -70,6 +69,7 @@ impl Refusals {
 mod tests {
     use super::*;
     use crate::selectors::JobRef;
+    use crate::selectors::Target;
 
     #[tokio::test]
     async fn each_reason_is_told_once_and_an_end_is_no_failure() {

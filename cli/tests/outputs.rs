@@ -33,6 +33,12 @@ fn load_whose_jobs_end(cluster: &Cluster) {
     assert_eq!((&report["errors"], &report["first_error"]), (&0.into(), &Value::Null), "{report}");
     let (acknowledged, cancelled) = (report["acknowledged"].as_u64(), report["cancelled"].as_u64());
     assert!(acknowledged > Some(4) && cancelled >= acknowledged.map(|all| all - 4), "{report}");
+
+    let namesake = cluster.submit(&["--hold", "--name", "bench"], "true");
+    cluster.ares(&["bench", "submit", "--clients", "2", "--jobs", "6"]).ok().says(&["ares bench clean"]);
+    cluster.ares(&["bench", "clean"]).ok().says(&["Cancelled "]);
+    assert_eq!(cluster.ares(&["queue", "--name", "bench", "-o", "name"]).ok().out, format!("{namesake}\n"));
+    cluster.ares(&["cancel", &namesake]).ok();
 }
 
 /// A pair of GPUs with the reason of the choice; returns the job, which goes on.

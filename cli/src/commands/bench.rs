@@ -11,9 +11,13 @@ use tokio::task::JoinSet;
 
 use crate::Global;
 use crate::connect::calls::cancel;
-use crate::connect::{address, known_to, runtime, servers, users_ca};
+use crate::connect::{address, client, known_to, runtime, servers, users_ca};
 use crate::exit::{FAILURE, Failure, Outcome};
+use crate::last_words::LastWords;
+use crate::many;
 use crate::output::{self, Format};
+use crate::selectors::each_page;
+use crate::words::counted;
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -24,7 +28,7 @@ pub struct Args {
 #[derive(Debug, clap::Subcommand)]
 enum Verb {
     /// Submissions per second: each with a fresh request id, one call outstanding per client, for a GPU type that no
-    /// machine has
+    /// machine has. The jobs stay in the queue until ares bench clean
     Submit {
         /// All replicas: load goes to the leader, each is checked afterwards [default: --server]
         #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
@@ -54,6 +58,8 @@ enum Verb {
         #[arg(long, default_value_t = 50)]
         jobs: usize,
     },
+    /// Cancel the jobs that ares bench submit has left in the queue
+    Clean,
 }
 
 /// Clients that share one connection.
@@ -63,6 +69,10 @@ const CLIENTS_PER_CONNECTION: usize = 32;
 const USER: &str = "bench";
 /// No machine has this GPU type: the jobs wait forever, and the planner still has to consider them.
 const NO_SUCH_GPU: &str = "bench-none";
+/// The name of the jobs.
+const NAME: &str = "bench";
+const LEFT: &str =
+    "The jobs of this load stay in the queue, and slow the starts of others: ares bench clean cancels them.";
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
@@ -71,6 +81,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             submit(&global, &servers, Demand { clients, seconds, bytes, batch: batch.into(), jobs, share }, no_check)
         }
         Verb::Start { jobs } => start(&global, jobs),
+        Verb::Clean => clean(&global),
     }
 }
 
@@ -102,6 +113,7 @@ fn submit(global: &Global, named: &[String], demand: Demand, no_check: bool) -> 
             demand.clients
         )));
     }
+    let _words = LastWords::are(LEFT);
     runtime()?.block_on(async {
         let load = submit_load(global, &named, &demand).await?;
         let mut report = load.report(&demand);
@@ -114,12 +126,41 @@ fn submit(global: &Global, named: &[String], demand: Demand, no_check: bool) -> 
         }
         match global.output {
             Format::Json | Format::Jsonl => output::json(&report),
-            _ => print(&report),
+            _ => {
+                print(&report);
+                eprintln!("{LEFT}");
+            }
         }
         if missing > 0 {
             return Err(Failure::new(FAILURE, format!("{missing} acknowledged jobs are missing")));
         }
         Ok(ExitCode::SUCCESS)
+    })
+}
+
+/// Cancels each job as the user of the load that has submitted it.
+fn clean(global: &Global) -> Outcome {
+    let client = client(global)?;
+    runtime()?.block_on(async {
+        let filter = Some(v1::JobFilter { names: vec![NAME.to_owned()], ..Default::default() });
+        let is_of_load = |job: &v1::Job| {
+            let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
+            shape.is_some_and(|shape| shape.gpu_types == [NO_SUCH_GPU])
+        };
+        let mut jobs = Vec::new();
+        each_page(&client, v1::ListJobsRequest { filter, ..Default::default() }, |page| {
+            jobs.extend(page.into_iter().filter(is_of_load).map(|job| (job.id, job.user)));
+            true
+        })
+        .await?;
+        let (done, code) = many::change(jobs, |(job_id, user)| cancel(&client, job_id, user)).await;
+        match global.output {
+            Format::Json | Format::Jsonl => output::json(&json!({ "cancelled": done.len() })),
+            _ => {
+                eprintln!("Cancelled {} of ares bench.", counted(u32::try_from(done.len()).unwrap_or(u32::MAX), "job"))
+            }
+        }
+        Ok(code)
     })
 }
 
@@ -219,7 +260,7 @@ async fn submit_load(global: &Global, servers: &[String], demand: &Demand) -> Re
 
 fn job(bytes: usize) -> v1::JobSpec {
     v1::JobSpec {
-        name: "bench".to_owned(),
+        name: NAME.to_owned(),
         shape: Some(v1::Shape { gpus_per_rank: 1, gpu_types: vec![NO_SUCH_GPU.to_owned()], ..Default::default() }),
         body: Some(v1::Body { argv: vec!["x".repeat(bytes)], ..Default::default() }),
         ..Default::default()
@@ -357,7 +398,7 @@ fn start(global: &Global, jobs: usize) -> Outcome {
         for _ in 0..jobs {
             let began = Instant::now();
             let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
-            let job = v1::JobSpec { name: "bench".to_owned(), body: Some(body), ..Default::default() };
+            let job = v1::JobSpec { name: NAME.to_owned(), body: Some(body), ..Default::default() };
             let request = v1::SubmitJobRequest::new(job, USER);
             let id = client.submit_job(request).await?.job_id;
             let key = format!("/state/{id}");
