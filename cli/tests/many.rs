@@ -44,6 +44,8 @@ fn chosen_and_cancelled(cluster: &Cluster) {
     assert_eq!(cancelled["cancelled"].as_array().map(Vec::len), Some(3), "{cancelled}");
     assert_eq!(listed(&[]), format!("{theirs}\n"));
     cluster.ares(&["cancel", "--me"]).ok().says(&["No such job waits or runs."]);
+    cluster.ares(&["cancel", "--state", "pending"]).ok().says(&["Without --user only yours are meant."]);
+    cluster.ares(&["cancel", &theirs]).code(4).says(&[&format!("job {theirs} is ann's, not {USER}'s")]);
     cluster.ares(&["cancel", "--user", "ann"]).code(4).says(&["Cancelling 1 job of ann", "NOT_OWNER"]);
     by_ann(&["cancel", "--me", "--state", "pending"]).ok();
     // In a pipe the list comes once.
@@ -194,6 +196,9 @@ fn waited_for(cluster: &Cluster) {
     let told = [format!("Waiting for 2 jobs of {USER}: {good}-{bad}."), format!("Job {bad} FAILED")];
     cluster.ares(&["wait", &format!("{good}-{bad}")]).code(3).says(&[&told[0], &told[1]]);
     cluster.ares(&["wait", "--me"]).ok().says(&["No such job waits or runs."]);
+    let array = cluster.ares(&["submit", "--array", "3-5", "--", "no-such-command"]).ok().out.trim_end().to_owned();
+    let first = format!("The first task that failed is {array}_3: ");
+    cluster.ares(&["wait", &array]).says(&[&first, "\"no-such-command\" not found"]);
 }
 
 fn what_has_ended(cluster: &Cluster) {

@@ -37,7 +37,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         let found = args.jobs.find(&client, false).await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
-            eprintln!("No such job waits or runs.");
+            eprintln!("{}", args.jobs.none_found());
         }
         let (mut done, mut code) = (Vec::new(), None);
         for target in found.targets {

@@ -130,6 +130,9 @@ impl Verb {
                 _ => format!("ares resubmit {job} runs it again"),
             });
         }
+        if failure.reason == proto::reason::NOT_OWNER.name {
+            return Failure { message: failure.message.replacen("the job", &format!("job {job}"), 1), ..failure };
+        }
         match job.array().filter(|_| failure.reason == proto::reason::CONFLICT.name) {
             Some(array) => failure.advise(format!("ares {} {array} does it for all tasks of the array", self.name())),
             None => failure,
@@ -155,7 +158,7 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
         let found = args.jobs.find(&client, false).await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
-            eprintln!("No such job waits or runs.");
+            eprintln!("{}", args.jobs.none_found());
         }
         let (done, code) = match found.summary() {
             Some(jobs) => {

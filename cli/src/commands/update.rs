@@ -140,7 +140,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         let to = To { limit, asked: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
-            eprintln!("No such job waits or runs.");
+            eprintln!("{}", args.jobs.none_found());
         }
         let (done, code) = match found.summary() {
             Some(jobs) => {

@@ -9,7 +9,7 @@ use proto::{Client, json, v1};
 
 use crate::Global;
 use crate::array::{all_indexes, label};
-use crate::connect::calls::tasks_that_ended;
+use crate::connect::calls::{read_mode, tasks_that_ended};
 use crate::connect::follow::{Follower, seen_until_ended};
 use crate::connect::{client, runtime};
 use crate::exit::{self, Failure, Outcome, TIMED_OUT, sentence};
@@ -48,7 +48,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             eprintln!("Waiting for {jobs}.");
         }
         if found.targets.is_empty() {
-            eprintln!("No such job waits or runs.");
+            eprintln!("{}", args.jobs.none_found());
         }
         let mut jobs = Vec::new();
         for target in found.targets {
@@ -109,7 +109,7 @@ fn so_far(before: usize, all: usize, job: &v1::Job) -> String {
     if all > 1 { format!("{}; {now}", bar(before as u64, all as u64, "jobs")) } else { sentence(&now) }
 }
 
-/// The command that shows what a job wrote before it failed, or the tasks of an array that did.
+/// The command that shows what a job wrote before it failed, or the tasks of an array that did; or why these could not start.
 async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
     const FAILED: [&str; 2] = ["FAILED", "TIMED_OUT"];
     /// Ranges of indexes that a line to copy has at most.
@@ -119,6 +119,9 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
             return None;
         }
         let tasks = tasks_that_ended(client, job.id, &FAILED).await.ok()?;
+        if let Some(told) = unstarted(client, job.id, tasks.first()?.first).await {
+            return Some(told);
+        }
         let tasks = all_indexes(&tasks[..tasks.len().min(NAMED)]);
         return Some(format!(
             "ares logs -n 20 {}_{tasks} shows how the output of failed tasks ends{}.",
@@ -130,6 +133,14 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
     // Another rank than the first is named with the job's end.
     (has_failed && could_not_start(job.attempts.last()?).is_none() && failed_rank(job).is_none())
         .then(|| format!("ares logs -n 20 {} shows how its output ends{}.", label(job), caveat(job)))
+}
+
+/// Why this task failed, if it could not start: then it has no output.
+async fn unstarted(client: &Client, array: u64, index: u32) -> Option<String> {
+    let task = JobRef::of(array).task(index);
+    let request = v1::GetJobRequest { job_id: task.resolve(client).await.ok()?, read: read_mode(false) };
+    let why = could_not_start(client.get_job(request).await.ok()?.attempts.last()?)?;
+    Some(format!("The first task that failed is {task}: {why}."))
 }
 
 async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Format) -> Outcome {

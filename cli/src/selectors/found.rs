@@ -121,6 +121,14 @@ impl Jobs {
         }
     }
 
+    /// What to say if there are no such jobs.
+    pub fn none_found(&self) -> &'static str {
+        match self.me || self.by.is_empty() || self.by.names_users() {
+            true => "No such job waits or runs.",
+            false => "No such job waits or runs. Without --user only yours are meant.",
+        }
+    }
+
     /// Of the jobs that have not ended those that fit the options.
     async fn choose(&self, client: &Client) -> Result<Found, Failure> {
         let mut words = Vec::new();
