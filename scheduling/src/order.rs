@@ -249,7 +249,9 @@ impl<'a> Order<'a> {
     /// The first task below a tenant: that of the first child, or of the first one within the tenant's guarantee.
     fn first_below(&self, id: TenantId, account: &Tenant) -> Option<(Guarantee, QueueKey)> {
         let below = &self.places.get(&Place::Tenant(id))?.below;
-        let is_within = |key: QueueKey| self.is_guaranteed(id, account, shape_of(self.state, key.task));
+        let has_guarantee = !account.policy.guaranteed.is_empty();
+        let is_within =
+            |key: QueueKey| has_guarantee && self.is_guaranteed(id, account, shape_of(self.state, key.task));
         let of = |(rank, place): &(Rank, Place)| {
             let (_, key) = self.places.get(place)?.first?;
             let own = match self.within.get(&key.tenant).and_then(VecDeque::front) {

@@ -142,7 +142,7 @@ impl<'a> Cycle<'a> {
         let state = self.machines.state;
         let (tenant, spec) = (job.tenant, &job.spec);
         self.idling.take_if(|(first, _)| *first == task.job);
-        let claimant = self.claimant(task)?;
+        let claimant = self.claimant(task, job)?;
         self.machines.look_for(spec);
         let known = (state, &mut self.cache.cutting, &mut self.cache.fleet);
         let sizes = self.cuts.sizes_of(known, spec, &mut self.steps);
@@ -279,8 +279,8 @@ impl<'a> Cycle<'a> {
 
     /// The task for which room is sought; `None` if it is being made already. For an array that is the first task for
     /// which none is.
-    fn claimant(&self, task: TaskKey) -> Option<TaskKey> {
-        if !self.machines.state.has_many_claims(task.job) {
+    fn claimant(&self, task: TaskKey, job: &Job) -> Option<TaskKey> {
+        if job.array().is_none() || !self.machines.state.has_many_claims(task.job) {
             return (!self.machines.state.claims.contains(&task)).then_some(task);
         }
         self.machines.state.task_to_start(task.job, self.coming_of(task.job).all())
