@@ -33,7 +33,7 @@ from ares import (
     TooLarge,
     _keys,
 )
-from ares._transport import Messages
+from ares._transport import Messages, Request
 
 # With ARES_TEST_TASKS=1000 it takes minutes on two cores.
 TASKS = int(os.environ.get("ARES_TEST_TASKS", "40"))
@@ -170,6 +170,26 @@ def test_futures_and_their_jobs_are_cancelled_together(cluster: Cluster) -> None
         held = pool.submit(int)
         raise KeyboardInterrupt
     assert held.cancelled()
+    until("no job is left", lambda: not list(cluster.jobs()))
+
+
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_ctrl_c_within_a_submission_leaves_no_job(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, has_arrived: bool
+) -> None:
+    send = cluster._transport.json
+
+    def interrupted(request: Request) -> object:
+        if request.method != "POST":
+            return send(request)
+        monkeypatch.undo()
+        if has_arrived:
+            send(request)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(cluster._transport, "json", interrupted)
+    with pytest.raises(KeyboardInterrupt), Executor(cluster, hold=True) as pool:
+        pool.map(int, range(3))
     until("no job is left", lambda: not list(cluster.jobs()))
 
 

@@ -21,7 +21,7 @@ from ._ends import Ends
 from ._errors import AresError, Refused, Unreachable, warn_if_hopeless
 from ._job import Job
 from ._options import Options
-from ._transport import AGENT_SILENT
+from ._transport import AGENT_SILENT, Request, new_key
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -216,6 +216,7 @@ class Executor(concurrent.futures.Executor):
         submitted: list[JobFuture[Any]] = []
         # Looked at only with a key: the others are all new.
         known = set(self._pending) if key or self._key else set()
+        unanswered: Request | None = None
         try:
             fields = {"name": _name(fn), "command": ["call.py"], **self._fields}
             if not is_array:
@@ -234,17 +235,21 @@ class Executor(concurrent.futures.Executor):
                     if named is not None:
                         job["labels"] = {**fields.get("labels", {}), **_keys.labels(named, calls, first)}
                     with self._ends.submitting() as expect:
-                        answer = self.cluster.request("POST", "/v1/jobs", job)
+                        unanswered = Request("POST", "/v1/jobs", {}, job, new_key())
+                        answer = self.cluster._transport.json(unanswered)
                         whole = answer["id"]
                         ids = range(whole + 1, whole + 1 + count) if is_array else range(0)
                         for place, id in enumerate(ids or [whole], first):
                             futures[place] = self._future(id, whole, fn, is_chunk)
                             submitted.append(futures[place])
+                        unanswered = None
                         expect(whole, ids)
                     first, hopeless = first + count, answer if answer["hopeless"] else hopeless
             if hopeless:
                 warn_if_hopeless(hopeless, depth=2)
-        except BaseException:
+        except BaseException as error:
+            if unanswered and not isinstance(error, Exception):
+                self._take_back(unanswered)
             # The caller gets none of the futures. Tasks that were taken over from an earlier run go on.
             with contextlib.suppress(AresError):
                 self._cancel(submitted)
@@ -255,6 +260,11 @@ class Executor(concurrent.futures.Executor):
         finally:
             self._count(-1)
         return [futures[place] for place in range(len(tasks))]
+
+    def _take_back(self, submission: Request) -> None:
+        """Cancels the job of a submission that Ctrl-C has cut off. A repetition tells its id."""
+        with contextlib.suppress(AresError):
+            self.cluster.job(self.cluster._transport.json(submission, patience_s=0)["id"]).cancel()
 
     def _known(self, key: str, calls: object, *, is_own: bool) -> tuple[_keys.Earlier, str]:
         """The jobs that have the key, and the name of these calls among them. `is_own`: it is the executor's key."""

@@ -119,7 +119,7 @@ class Transport:
         if request.method != "GET":
             if request.key is not None and not (request.key.strip() and request.key.isprintable()):
                 raise ValueError(f"key={request.key!r}: it takes a printable text of 1 to 200 bytes")
-            headers["Idempotency-Key"] = request.key or f"python-{uuid.uuid4().hex}"
+            headers["Idempotency-Key"] = request.key or new_key()
         body = None
         if request.body is not None:
             headers["Content-Type"] = "application/json"
@@ -218,3 +218,8 @@ class Messages:
         if self._answer:
             with contextlib.suppress(OSError):
                 socket.socket.shutdown(self._answer.connection, socket.SHUT_RDWR)
+
+
+def new_key() -> str:
+    """With it a change takes effect once, however often it is sent."""
+    return f"python-{uuid.uuid4().hex}"
