@@ -1,4 +1,4 @@
-//! What a command says if Ctrl-C or SIGTERM ends it while its user can't know what it has done.
+//! What a command says if Ctrl-C, SIGTERM or SIGHUP ends it while its user can't know what it has done.
 //!
 //! The command still dies of the signal: only then does a shell end the loop or the script around it.
 
@@ -21,7 +21,7 @@ impl LastWords {
     pub fn are(line: &str) -> Self {
         let mut words = Self { caught: Vec::new() };
         words.change(line);
-        for number in [Signal::SIGINT, Signal::SIGTERM] {
+        for number in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
             if is_deadly(number) {
                 // SAFETY: the handler makes only calls that are safe in one.
                 let _ = unsafe { signal(number, SigHandler::Handler(say_and_die)) };

@@ -22,12 +22,14 @@ pub struct Signals {
     terminate: Signal,
     /// SIGHUP, for a command that has to clean up when the terminal closes.
     hangup: Option<Signal>,
+    /// The exit code of one that came during [`Self::outlast`].
+    put_off: Option<u8>,
 }
 
 impl Signals {
     pub fn listen() -> Result<Self, Failure> {
         let (interrupt, terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-        Ok(Self { interrupt, terminate, hangup: None })
+        Ok(Self { interrupt, terminate, hangup: None, put_off: None })
     }
 
     /// For a command whose cluster ends with it: a closed terminal must not leave jobs behind.
@@ -47,8 +49,31 @@ impl Signals {
         self.hangup.is_some()
     }
 
+    /// Waits for the answer to a submission beyond the first signal, which then is the [next](Self::next) one: only with its id
+    /// can the job be cancelled.
+    pub async fn outlast<T>(&mut self, submission: impl Future<Output = T>) -> Result<T, Failure> {
+        tokio::pin!(submission);
+        let first = tokio::select! {
+            biased;
+            answer = &mut submission => return Ok(answer),
+            code = self.next() => code,
+        };
+        eprintln!("Interrupted: waiting for the cluster's answer, to cancel the job; once more leaves at once.");
+        let answer = tokio::select! {
+            answer = submission => answer,
+            code = self.next() => {
+                return Err(Failure::new(code, "the job may have been submitted").advise("ares queue --me lists yours"));
+            }
+        };
+        self.put_off = Some(first);
+        Ok(answer)
+    }
+
     /// Waits for the next signal; returns its exit code.
     pub async fn next(&mut self) -> u8 {
+        if let Some(code) = self.put_off.take() {
+            return code;
+        }
         tokio::select! {
             _ = self.interrupt.recv() => INTERRUPTED,
             _ = self.terminate.recv() => TERMINATED,

@@ -1,33 +1,58 @@
-//! Commands that a signal ends when the cluster has their job, and their user has no id yet.
+//! Commands that a signal ends when the cluster may have their job, and their user has no id yet.
 
-use std::io::Write;
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::Stdio;
 
+use nix::sys::signal::{SIGHUP, SigHandler};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, ares};
 
 #[test]
 fn a_submission_that_is_interrupted_says_that_there_is_a_job() {
     let cluster = Cluster::start();
     let cancelled = cluster.submit(&[], "true");
     cluster.ares(&["cancel", &cancelled]).ok();
-    let commands: [(&str, &[&str], &str); 3] = [
-        ("ares", &["submit", "--", "true"], "ares: interrupted; "),
-        ("sbatch", &["--wrap", "true"], "sbatch: interrupted; the job may have been submitted"),
-        ("ares", &["resubmit", &cancelled], "ares: interrupted; job 1 may have been submitted again"),
+    let commands: [(&str, &[&str], Signal); 4] = [
+        ("ares", &["submit", "--", "true"], Signal::TERM),
+        ("ares", &["submit", "--request-id", "named", "--", "true"], Signal::HUP),
+        ("sbatch", &["--wrap", "true"], Signal::TERM),
+        ("ares", &["resubmit", &cancelled], Signal::TERM),
     ];
-    for (before, (program, args, wanted)) in commands.into_iter().enumerate() {
+    for (before, (program, args, signal)) in commands.into_iter().enumerate() {
         let (_reader, full) = full_pipe();
-        let command =
-            cluster.command(args).arg0(program).stdout(full).stderr(Stdio::piped()).spawn().expect("ares starts");
+        let mut command = cluster.command(args);
+        // SAFETY: between fork and exec it makes one system call. The tests may run under nohup.
+        unsafe { command.pre_exec(|| Ok(nix::sys::signal::signal(SIGHUP, SigHandler::SigDfl).map(drop)?)) };
+        let command = command.arg0(program).stdout(full).stderr(Stdio::piped()).spawn().expect("ares starts");
         cluster.until("its job", |cluster| cluster.ares(&["queue", "-o", "name"]).ok().out.lines().count() > before);
-        kill_process(Pid::from_child(&command), Signal::TERM).expect("it waits for its reader");
+        kill_process(Pid::from_child(&command), signal).expect("it waits for its reader");
         let ended = command.wait_with_output().expect("its end");
         let told = String::from_utf8_lossy(&ended.stderr);
-        assert!(told.contains(wanted) && told.contains("submitted"), "{args:?}: {told}");
-        assert_eq!(ended.status.signal(), Some(Signal::TERM.as_raw()), "a shell around it must see the signal");
+        assert!(told.contains(&format!("{program}: interrupted; ")) && told.contains("submitted"), "{args:?}: {told}");
+        assert_eq!(ended.status.signal(), Some(signal.as_raw()), "a shell around it must see the signal");
+    }
+}
+
+#[test]
+fn a_run_is_left_at_once_while_its_cluster_is_silent() {
+    // For the first job it asks for the cluster's level before the submission.
+    for (options, signals, told) in [(["--nice", "1"], 1, ""), (["--name", "x"], 2, "may have been submitted")] {
+        let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let server = silent.local_addr().expect("its address").to_string();
+        let mut command =
+            ares(&[&["run", "--server", &server, "--timeout", "600"][..], &options, &["--", "true"]].concat());
+        let mut run = command.stderr(Stdio::piped()).spawn().expect("ares starts");
+        let _asked = silent.accept().expect("its call");
+        let mut lines = BufReader::new(run.stderr.take().expect("piped")).lines().map_while(Result::ok);
+        for left in (0..signals).rev() {
+            kill_process(Pid::from_child(&run), Signal::TERM).expect("it runs");
+            assert!(left == 0 || lines.any(|line| line.contains("once more leaves at once")));
+        }
+        assert!(lines.collect::<String>().contains(told));
+        assert_eq!(run.wait().expect("its end").code(), Some(143));
     }
 }
 

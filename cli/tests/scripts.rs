@@ -145,7 +145,7 @@ fn sweeps(cluster: &Cluster, here: &Path) {
     for (kib, has) in [(270, "has 270 KiB"), (600, "has 600 KiB"), (9_000, "has 9000 KiB")] {
         write(here, "long.txt", &format!("{}\n", "x".repeat(1_023)).repeat(kib));
         let long = in_dir(cluster, here, &["submit", "--each-line", "long.txt", "--", "echo"], &[]);
-        long.code(2).says(&[has, "it may have 256", "Split the file"]);
+        long.code(2).says(&[has, "it may have 256 KiB", "Split the file"]);
     }
 
     write(here, "params.json", "[{\"lr\": 1e-4, \"amp\": true}, \"a b\"]");

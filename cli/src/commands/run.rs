@@ -115,7 +115,10 @@ pub async fn submit_and_stream(
     one_output(&mut spec).iter().for_each(|slip| eprintln!("{slip}"));
     let stays = spec.abroad.is_none();
     spec.body.get_or_insert_default().input = stays && is_piped();
-    within_level(client, &mut spec).await?;
+    tokio::select! {
+        adjusted = within_level(client, &mut spec) => adjusted?,
+        code = signals.next() => return Ok(ExitCode::from(code)),
+    }
     let body = spec.body.clone().unwrap_or_default();
     let (has_input, told) = (body.input, directory::told(&body));
     hints::told(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
@@ -125,7 +128,7 @@ pub async fn submit_and_stream(
     let (many, retried) = (many_gpus(&spec), retried(&spec).map(|retried| format!(" {retried}")).unwrap_or_default());
     let limit = limited(spec.limit_ms).map(|limit| format!(", with a time limit of {limit}")).unwrap_or_default();
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
-    let reply = client.submit_job(request).await.map_err(refused)?;
+    let reply = signals.outlast(client.submit_job(request)).await?.map_err(refused)?;
     let job_id = reply.job_id;
     if !quiet {
         eprintln!("Job {job_id} submitted{limit}. {told}{retried}");

@@ -132,7 +132,12 @@ impl Submission<'_> {
 
     /// What to do if it is not known whether the cluster has the job.
     fn again(&self) -> String {
-        format!("repeat it with --request-id {}: it takes effect once", proto::request_text(&self.request_id))
+        match self.is_named {
+            true => "repeat the same command: it takes effect once".to_owned(),
+            false => {
+                format!("repeat it with --request-id {}: it takes effect once", proto::request_text(&self.request_id))
+            }
+        }
     }
 
     /// The refusal, with what to do.

@@ -54,15 +54,18 @@ pub fn comments(body: &v1::Body) -> Option<String> {
 
 /// The refusal of a job's size in other words, if the items are most of it.
 pub fn too_long(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
-    let bytes = body.attached.as_ref()?.items.len();
+    let attached = body.attached.as_ref()?;
+    let bytes = attached.items.len();
     // The state, the log and gRPC have a limit each, and the highest one that is passed refuses it.
     let is_size = refusal.reason == proto::reason::TOO_LARGE.name
         || ["env and cwd hold ", "message length too large"].iter().any(|told| refusal.message.contains(told));
     (is_size && 2 * bytes > body.encoded_len()).then(|| {
-        let message = format!("the sweep has {} KiB; with its command it may have {MOST_KIB}", bytes.div_ceil(1_024));
-        Failure { reason: refusal.reason.clone(), ..Failure::usage(message) }.advise(
-            "split the file, or let each task look its line up: ares submit --array 1-N -- sh -c 'train $(sed -n \"${ARES_TASK_INDEX}p\" FILE)'",
-        )
+        let message =
+            format!("the sweep has {} KiB; with its command it may have {MOST_KIB} KiB", bytes.div_ceil(1_024));
+        let look_up = "split the file, or let each task look its line up: \
+            ares submit --array 1-N -- sh -c 'train $(sed -n \"${ARES_TASK_INDEX}p\" FILE)'";
+        let failure = Failure { reason: refusal.reason.clone(), ..Failure::usage(message) };
+        failure.advise(if attached.json_items { "split the file" } else { look_up })
     })
 }
 

@@ -75,7 +75,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         let failed = |fault: Fault| fault.behind("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
-        let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;
+        let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(refused(error)))?;
         crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));
         let job_id = reply.job_id;
         eprintln!("salloc: Pending job allocation {job_id}");

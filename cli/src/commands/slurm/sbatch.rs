@@ -101,8 +101,9 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         if line.has("test-only") {
             return preview(&client, request).await;
         }
-        let words = LastWords::are("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
+        let mut words = LastWords::are("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
         let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;
+        words.change(&format!("sbatch: interrupted; job {} was submitted", reply.job_id));
         let told = match (line.has("parsable"), line.has("quiet")) {
             (true, _) => format!("{}\n", reply.job_id),
             (false, true) => String::new(),

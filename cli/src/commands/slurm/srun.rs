@@ -343,7 +343,7 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, Fault> {
     let spec = request::described(&client, line, job_name(line), holder).await.map_err(failed)?;
     let mut signals = Signals::unless_nohup()?;
     let request = v1::SubmitJobRequest::new(spec.clone(), user());
-    let reply = client.submit_job(request).await.map_err(|error| failed(request::refused(error)))?;
+    let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(request::refused(error)))?;
     let (job_id, follower) = (reply.job_id, Follower::new(&client, global).answered());
     crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("srun: {warning}"));
     if !reply.hopeless.is_empty() {
