@@ -5,6 +5,8 @@ from .cluster import ARES, Cluster, say
 
 FILE = pathlib.Path(__file__).resolve().parents[2] / "cli" / "layout.txt"
 HEAD = "# Written by jepsen-style-tests/figures layout, read by build.rs. A name that no function has any more does no harm."
+# Of a pattern. A symbol has the types of its instance in it, and can have kilobytes.
+LONGEST = 240
 COMMANDS = [["submit", "--hold", "--", "true"], ["queue"]]
 
 
@@ -13,9 +15,11 @@ def output(*args, **options):
 
 
 def pattern(symbol):
-    """Without the hashes, which differ from build to build. So it also names the other instances of a generic function."""
-    symbol = re.sub(r"17h[0-9a-f]{16}E.*|\.llvm\.\d+$", lambda end: "17h*" if end[0].startswith("17h") else "", symbol)
-    return re.sub(r"Cs[0-9A-Za-z]{8,11}_", "Cs*_", symbol) if symbol.startswith("_R") else symbol
+    """Without what differs from build to build: the hashes of crates, and the places in the symbol that it refers back to."""
+    if not symbol.startswith("_R"):
+        return symbol
+    text = re.sub(r"Cs[0-9A-Za-z]{8,11}_", "Cs*_", symbol.split(".")[0])
+    return re.sub(r"B[0-9A-Za-z]{0,2}_", "B*_", text)[:LONGEST].rstrip("*") + "*"
 
 
 def sizes():
@@ -45,25 +49,17 @@ def of_commands(cluster):
     return symbols
 
 
-def noted():
-    groups = collections.defaultdict(set)
-    for part in FILE.read_text().split("\n\n")[1:] if FILE.exists() else []:
-        title, *patterns = part.splitlines()
-        groups[title.removeprefix("# ")] = set(patterns)
-    return groups
-
-
 def layout(_options):
     with Cluster(agents=1) as cluster:
         found = {"shims": of_shims(cluster), "commands": of_commands(cluster)}
     with Cluster(agents=1, is_secure=True) as cluster:
         cluster.become("layout")
         found["commands with TLS"] = of_commands(cluster)
-    size, before, parts, taken = sizes(), noted(), [HEAD], set()
+    size, parts, taken = sizes(), [HEAD], set()
     for title, symbols in found.items():
-        patterns = (set(map(pattern, symbols)) & size.keys() | before[title]) - taken
+        patterns = (set(map(pattern, symbols)) & size.keys()) - taken
         taken |= patterns
-        # The small ones first: most of a large one are instances that do not run.
+        # The small ones first: most of a large one does not run.
         parts.append("\n".join([f"# {title}", *sorted(patterns, key=lambda name: (size[name].bit_length(), name))]))
     FILE.write_text("\n\n".join(parts) + "\n")
     say(figure="layout", file=os.path.relpath(FILE), patterns=len(taken), bytes=sum(size[name] for name in taken))
