@@ -8,6 +8,9 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::exit::{Failure, HUNG_UP, INTERRUPTED, TERMINATED};
 
+/// A cluster that is well answers a submission within this time.
+const ANSWERS_SOON: Duration = Duration::from_secs(1);
+
 /// Undoes what the parent process may have passed on: blocked signals, and an ignored SIGCHLD, with which no process
 /// learns how its children ended. Call it before any thread is made.
 pub fn clear_inherited() {
@@ -58,10 +61,20 @@ impl Signals {
             answer = &mut submission => return Ok(answer),
             code = self.next() => code,
         };
-        eprintln!("Interrupted: waiting for the cluster's answer, to cancel the job; once more leaves at once.");
+        // One act can send two signals: `timeout` does, and so does a terminal that closes.
+        let second = async {
+            tokio::time::sleep(ANSWERS_SOON).await;
+            eprintln!("Interrupted: waiting for the cluster's answer, to cancel the job; once more leaves at once.");
+            loop {
+                match self.next().await {
+                    HUNG_UP => {}
+                    code => break code,
+                }
+            }
+        };
         let answer = tokio::select! {
             answer = submission => answer,
-            code = self.next() => {
+            code = second => {
                 return Err(Failure::new(code, "the job may have been submitted").advise("ares queue --me lists yours"));
             }
         };
