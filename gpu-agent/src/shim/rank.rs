@@ -131,7 +131,7 @@ pub fn start_on(
     let (answer, told) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
     let (cpus, groups) = (cpu_set(&spec.cpus), groups(spec));
     let limits = limits::files_to_enter(held);
-    let child = Child { spec, shim: Pid::this(), image, script, ends, cgroup, limits, cpus, groups, container };
+    let mut child = Child { spec, shim: Pid::this(), image, script, ends, cgroup, limits, cpus, groups, container };
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, answer }),
@@ -235,7 +235,7 @@ struct Child<'a> {
 
 impl Child<'_> {
     /// Returns only on failure.
-    fn become_the_command(mut self) -> Result<Infallible, Refused> {
+    fn become_the_command(&mut self) -> Result<Infallible, Refused> {
         self.prepare().map_err(Refused::at(STEP_RIGHTS))?;
         let mut env = std::mem::take(&mut self.image.env);
         let files = self.ends.files.as_ref();
