@@ -39,7 +39,7 @@ fn a_submission_that_is_interrupted_says_that_there_is_a_job() {
 #[test]
 fn a_run_is_left_at_once_while_its_cluster_is_silent() {
     // For the first job it asks for the cluster's level before the submission.
-    for (options, signals, told) in [(["--nice", "1"], 1, ""), (["--name", "x"], 2, "may have been submitted")] {
+    for (options, is_sent) in [(["--nice", "1"], false), (["--name", "x"], true)] {
         let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
         let server = silent.local_addr().expect("its address").to_string();
         let mut command =
@@ -47,11 +47,13 @@ fn a_run_is_left_at_once_while_its_cluster_is_silent() {
         let mut run = command.stderr(Stdio::piped()).spawn().expect("ares starts");
         let _asked = silent.accept().expect("its call");
         let mut lines = BufReader::new(run.stderr.take().expect("piped")).lines().map_while(Result::ok);
-        for left in (0..signals).rev() {
-            kill_process(Pid::from_child(&run), Signal::TERM).expect("it runs");
-            assert!(left == 0 || lines.any(|line| line.contains("once more leaves at once")));
+        let interrupt = || kill_process(Pid::from_child(&run), Signal::TERM).expect("it runs");
+        interrupt();
+        if is_sent {
+            assert!(lines.any(|line| line.contains("once more leaves at once")));
+            interrupt();
         }
-        assert!(lines.collect::<String>().contains(told));
+        assert_eq!(lines.collect::<String>().contains("may have been submitted"), is_sent);
         assert_eq!(run.wait().expect("its end").code(), Some(143));
     }
 }
