@@ -156,12 +156,12 @@ impl Core {
         Ok(Self { raft, log, shared, pool, place })
     }
 
-    /// Limits the votes of a replica whose directory is a copy, until it has caught up with the others.
+    /// Limits what a replica decides whose directory is a copy, until it has caught up with the others.
     fn look_for_copies(&self, home: &Arc<Home>) -> Caution {
         let caution = Caution::of(self.place);
         if self.place == Place::Copy {
             let network = Network::new(self.pool.clone(), self.log.reader());
-            tokio::spawn(copy::resolve(caution.clone(), self.raft.clone(), network, home.clone()));
+            tokio::spawn(copy::resolve(caution.clone(), self.raft.clone(), self.pool.clone(), network, home.clone()));
         }
         #[cfg(not(feature = "simulated"))]
         tokio::spawn(copy::follow_touches(caution.clone(), home.clone()));

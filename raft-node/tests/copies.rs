@@ -1,11 +1,12 @@
 //! A replica's directory that went back in time: a copy of it was put back while the others went on.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use crate::support::{Group, SOON, until};
+use crate::support::{Group, SOON, session, until};
 use raft_node::identity::{IMAGE_DIR, IdentityError, LOG_DIR};
+use raft_node::raft::ballot::VOTE;
 use raft_node::replica::{Mode, StartError};
 
 fn copy(from: &Path, to: &Path) {
@@ -16,6 +17,22 @@ fn copy(from: &Path, to: &Path) {
 fn put_back(old: &Path, dir: &Path) {
     std::fs::remove_dir_all(dir).expect("removed");
     std::fs::rename(old, dir).expect("put back");
+}
+
+/// A copy of a replica's directory, made while it was down for a moment.
+async fn set_aside(group: &mut Group, n: usize) -> PathBuf {
+    group.kill(n).await;
+    let aside = group.places[n].dir.with_extension("old");
+    copy(&group.places[n].dir, &aside);
+    group.resume(n).await;
+    aside
+}
+
+/// Starts a replica again on the copy.
+async fn go_back(group: &mut Group, n: usize, aside: &Path) {
+    group.kill(n).await;
+    put_back(aside, &group.places[n].dir);
+    group.resume(n).await;
 }
 
 /// Three replicas, all down: the first of these has everything; the second acknowledged it too, but its disk is one from before; the third
@@ -37,18 +54,14 @@ async fn went_back() -> WentBack {
     }
     let whole = group.leader().await;
     let (old, away) = ((whole + 1) % 3, (whole + 2) % 3);
-    group.kill(old).await;
-    let dir = group.places[old].dir.clone();
-    let aside = dir.with_extension("old");
-    copy(&dir, &aside);
-    group.resume(old).await;
+    let aside = set_aside(&mut group, old).await;
     group.kill(away).await;
     for request in BEFORE..ALL {
         group.open_session(request).await;
     }
     group.kill(whole).await;
     group.kill(old).await;
-    put_back(&aside, &dir);
+    put_back(&aside, &group.places[old].dir);
     WentBack { group, whole, old, away }
 }
 
@@ -161,20 +174,63 @@ async fn a_follower_that_went_back_gets_again_what_it_lacks() {
     group.open_session(0).await;
     let leader = group.leader().await;
     let old = (leader + 1) % 3;
-    group.kill(old).await;
-    let dir = group.places[old].dir.clone();
-    copy(&dir, &dir.with_extension("old"));
-    group.resume(old).await;
+    let aside = set_aside(&mut group, old).await;
     for request in 1..20 {
         group.open_session(request).await;
     }
     group.assert_equal().await;
-    group.kill(old).await;
-    put_back(&dir.with_extension("old"), &dir);
-    group.resume(old).await;
+    go_back(&mut group, old, &aside).await;
     group.open_session(20).await;
     group.assert_equal().await;
     assert_eq!(group.leader().await, leader, "no other leader was needed");
+    group.stop_all().await;
+}
+
+/// For all that these two can know, the third one was elected with a vote that the copy lacks, and has acknowledged more.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_gives_no_majority_to_a_leader_that_may_be_deposed() {
+    let mut group = Group::of(3).await;
+    group.open_session(0).await;
+    let leader = group.leader().await;
+    let (old, away) = ((leader + 1) % 3, (leader + 2) % 3);
+    let aside = set_aside(&mut group, old).await;
+    group.kill(away).await;
+    go_back(&mut group, old, &aside).await;
+    let acknowledged = tokio::time::timeout(VOTE + Duration::from_secs(3), group.replica(leader).propose(session(1)));
+    assert!(!matches!(acknowledged.await, Ok(Ok(_))), "a write was acknowledged");
+    assert!(group.replica(leader).reads().read_index().await.is_err(), "a read was answered");
+    assert_eq!(sessions(&group, leader), 1, "the write was committed");
+    group.resume(away).await;
+    group.open_session(1).await;
+    group.assert_equal().await;
+    group.stop_all().await;
+}
+
+/// The copy waits for a member that is gone, and knows nothing of the one that leads.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_that_is_older_than_the_membership_follows_a_leader_with_a_majority() {
+    let mut group = Group::of(3).await;
+    let leader = group.leader().await;
+    let (old, gone) = ((leader + 1) % 3, (leader + 2) % 3);
+    let aside = set_aside(&mut group, old).await;
+    let copied = std::fs::read(aside.join("PLACE")).expect("it said where it lay");
+    let new = group.add_place().await;
+    let mode = group.join_mode(leader);
+    group.start(new, mode).await.expect("it joins");
+    group.wait_voters(4).await;
+    let id = group.replica(gone).id();
+    group.kill(gone).await;
+    group.replica(group.leader().await).remove(id).await.expect("removed");
+    group.wait_voters(3).await;
+    while group.leader().await != new {
+        let _ = group.replica(group.leader().await).transfer(Some(group.replica(new).id())).await;
+    }
+    go_back(&mut group, old, &aside).await;
+    group.open_session(1).await;
+    group.assert_equal().await;
+    let place = group.places[old].dir.join("PLACE");
+    let settled = until(SOON, || std::fs::read(&place).is_ok_and(|now| now != copied).then_some(()));
+    settled.await.expect("it has heard all members of today");
     group.stop_all().await;
 }
 

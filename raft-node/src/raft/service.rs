@@ -71,6 +71,16 @@ impl PeerService {
         }
         Err(Status::failed_precondition(format!("replica {from} is not known at {at:?} yet: it must introduce itself")))
     }
+
+    /// Refuses a leader that this replica may not follow.
+    fn check_leader<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.check(request)?;
+        let from = said(request, FROM).and_then(|from| from.parse().ok());
+        if self.caution.may_follow(from.zip(said(request, AT))) {
+            return Ok(());
+        }
+        Err(Status::unavailable("this replica's directory is a copy, and not every other member has answered it yet"))
+    }
 }
 
 fn said<'a, T>(request: &'a Request<T>, key: &str) -> Option<&'a str> {
@@ -94,7 +104,7 @@ impl proto::v1::peer_server::Peer for PeerService {
     type AppendStream = BoxStream<'static, Result<PeerBytes, Status>>;
 
     async fn append(&self, request: Request<Streaming<PeerBytes>>) -> Result<Response<Self::AppendStream>, Status> {
-        self.check(&request)?;
+        self.check_leader(&request)?;
         // openraft assumes that all logs agree below its commit point, and would continue on top of another history.
         let (log, shared) = (self.log.clone(), self.shared.clone());
         let requests = readable_appends(request.into_inner()).take_while(move |request| {
@@ -126,7 +136,7 @@ impl proto::v1::peer_server::Peer for PeerService {
     }
 
     async fn snapshot(&self, request: Request<Streaming<SnapshotPart>>) -> Result<Response<PeerBytes>, Status> {
-        self.check(&request)?;
+        self.check_leader(&request)?;
         let mut parts = request.into_inner();
         let header = match parts.message().await?.and_then(|part| part.what) {
             Some(What::Header(bytes)) => decoded::<SnapshotHeader>(bytes)?,

@@ -36,7 +36,7 @@ pub fn config(cluster: &str, snapshot_entries: u64) -> Result<Config, openraft::
         // So it must be elected again.
         enable_leader_restore: Some(planted(Bug::LeaderRestored)),
         // A follower whose disk went back in time gets the lost entries again; without this it never would. Meanwhile
-        // `copy` limits its vote.
+        // `copy` limits its vote, and the leaders that it follows.
         allow_log_reversion: Some(true),
         ..Config::default()
     };
