@@ -31,6 +31,8 @@ const OUTLIVES: Duration = Duration::from_secs(3);
 
 /// What is to be done later.
 enum Later {
+    /// A fault of the links begins, for so long.
+    Break(group::Broken, Duration),
     /// A fault of the links ends.
     Mend(u64),
     Restart(u64, Loss),
@@ -333,6 +335,7 @@ impl Drive {
 
     fn finish(&mut self, what: Later) -> Result<(), Broken> {
         match what {
+            Later::Break(broken, time) => self.break_for(broken, time),
             Later::Mend(link) => {
                 self.links.remove(&link);
                 self.set_links();
@@ -387,7 +390,7 @@ impl Drive {
         self.trace.event(self.us(), "lift", 0, 0);
         // In the order of their times, retirements as well: what was taken out may be gone.
         let mut later = std::mem::take(&mut self.later);
-        later.retain(|(_, what)| !matches!(what, Later::Cut(_) | Later::OldDisk(_)));
+        later.retain(|(_, what)| !matches!(what, Later::Break(..) | Later::Cut(_) | Later::OldDisk(_)));
         later.sort_by_key(|(at, _)| *at);
         for (_, what) in later {
             self.finish(what)?;

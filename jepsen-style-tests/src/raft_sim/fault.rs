@@ -85,10 +85,12 @@ kinds! {
     SmallPackets "small-packets" 1;
     /// One disk hangs: nothing becomes durable, and nothing fails.
     StuckDisk "stuck-disk" 1;
+    /// A leader is cut off and replaced. Then a replica goes back to a copy from before that vote, and reaches the old leader alone.
+    ForgottenVote "forgotten-vote" 1;
 }
 
 /// Kinds that came later: drawn apart, so that the other faults of a seed stay as they were.
-const LATER: [Kind; 4] = [Kind::FullDisks, Kind::Move, Kind::SmallPackets, Kind::StuckDisk];
+const LATER: [Kind; 5] = [Kind::FullDisks, Kind::Move, Kind::SmallPackets, Kind::StuckDisk, Kind::ForgottenVote];
 /// A leader needs some seconds to find out that its large packets get lost.
 const LATER_MS: (u64, u64) = (500, 9_000);
 

@@ -110,16 +110,9 @@ impl Drive {
                 self.took(fault.kind);
             }
             Kind::FailedSync => self.group.fail_next_sync(target),
-            Kind::OldDisk => {
-                let waits = self.later.iter().any(|(_, what)| matches!(what, Later::OldDisk(_)));
-                if waits || !self.all_run() || self.serving.len() < 3 || self.is_one_behind_itself() {
-                    return Ok(());
-                }
-                self.kill(target)?;
-                self.group.copy_disk(target, false).map_err(|error| harness(&error))?;
-                self.at(BOOT, Later::Restart(target, Loss::default()));
-                self.at(2 * BOOT + for_time, Later::OldDisk(target));
-            }
+            Kind::OldDisk | Kind::ForgottenVote if !self.may_go_back() => {}
+            Kind::OldDisk => self.go_back_after(target, 2 * BOOT + for_time)?,
+            Kind::ForgottenVote => self.forget_vote(&fault)?,
             Kind::Leap => {
                 let hour = 3_600_000;
                 stand_in::set_leap_ms((fault.chance % (2 * hour)) as i64 - hour as i64);
@@ -131,6 +124,38 @@ impl Drive {
             Kind::Add => self.add_replica()?,
             Kind::Remove => self.remove_replica(target),
         }
+        Ok(())
+    }
+
+    fn may_go_back(&self) -> bool {
+        let waits = self.later.iter().any(|(_, what)| matches!(what, Later::OldDisk(_)));
+        !waits && self.all_run() && self.serving.len() >= 3 && !self.is_one_behind_itself()
+    }
+
+    /// Copies a replica's directory now, and puts it back later.
+    fn go_back_after(&mut self, id: u64, time: Duration) -> Result<(), Broken> {
+        self.kill(id)?;
+        self.group.copy_disk(id, false).map_err(|error| harness(&error))?;
+        self.at(BOOT, Later::Restart(id, Loss::default()));
+        self.at(time, Later::OldDisk(id));
+        Ok(())
+    }
+
+    /// One replica decides which side has a majority: first it is with the others, then as a copy with the old leader.
+    fn forget_vote(&mut self, fault: &Fault) -> Result<(), Broken> {
+        let Some(leader) = self.leader().filter(|leader| self.serving.contains(leader)) else { return Ok(()) };
+        let mut others: Vec<u64> = self.serving.iter().copied().filter(|id| *id != leader).collect();
+        let old = others.remove((fault.chance % others.len() as u64) as usize);
+        let mut deposed = others.split_off(self.serving.len() / 2);
+        deposed.push(leader);
+        let back = 2 * BOOT + Duration::from_millis(fault.for_ms);
+        // Longer than a copy waits for a candidate that has its forgotten vote, in a fourth of the cases.
+        let then = Duration::from_millis((fault.chance >> 8) % 11_000);
+        self.go_back_after(old, back)?;
+        self.break_for(group::Broken::Both(deposed.clone(), others.clone()), back + then);
+        self.break_for(group::Broken::Both(deposed, vec![old]), back);
+        self.at(back, Later::Break(group::Broken::Both(others, vec![old]), then));
+        self.took(fault.kind);
         Ok(())
     }
 
@@ -198,11 +223,15 @@ impl Drive {
             _ => group::Broken::Slow(most),
         };
         self.parted = self.leader().filter(|leader| *leader == target);
+        self.break_for(broken, Duration::from_millis(fault.for_ms));
+    }
+
+    pub(super) fn break_for(&mut self, broken: group::Broken, time: Duration) {
         let link = self.next_link;
         self.next_link += 1;
         self.links.insert(link, broken);
         self.set_links();
-        self.at(Duration::from_millis(fault.for_ms), Later::Mend(link));
+        self.at(time, Later::Mend(link));
     }
 
     pub(super) fn set_links(&mut self) {
