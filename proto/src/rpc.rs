@@ -182,6 +182,7 @@ impl Rpc {
             | Rpc::PeerFetchSnapshot
             | Rpc::PeerFetchHistory
             | Rpc::PeerIdentify
+            | Rpc::PeerMembership
             | Rpc::PeerIntroduce
             | Rpc::PeerTryLarge
             | Rpc::PeerRenew => (Replica, TokenFromLevel2),

@@ -22,7 +22,7 @@ use crate::proposer::{Obstacles, Proposer};
 use crate::raft::Raft;
 use crate::raft::acquaintance::{self, Acquaintance};
 use crate::raft::adapter::StateMachine;
-use crate::raft::copy::{self, Caution};
+use crate::raft::copy::{self, Caution, Inquiry};
 use crate::raft::image::Writer;
 use crate::raft::machine::Shared;
 use crate::raft::mend::{Mender, MenderOf};
@@ -161,7 +161,8 @@ impl Core {
         let caution = Caution::of(self.place);
         if self.place == Place::Copy {
             let network = Network::new(self.pool.clone(), self.log.reader());
-            tokio::spawn(copy::resolve(caution.clone(), self.raft.clone(), self.pool.clone(), network, home.clone()));
+            let inquiry = Inquiry::new(self.raft.clone(), self.pool.clone(), network);
+            tokio::spawn(copy::resolve(caution.clone(), self.raft.clone(), inquiry, home.clone()));
         }
         #[cfg(not(feature = "simulated"))]
         tokio::spawn(copy::follow_touches(caution.clone(), home.clone()));

@@ -35,6 +35,15 @@ async fn go_back(group: &mut Group, n: usize, aside: &Path) {
     group.resume(n).await;
 }
 
+/// One more voter; returns its place.
+async fn join(group: &mut Group) -> usize {
+    let new = group.add_place().await;
+    let mode = group.join_mode(group.leader().await);
+    group.start(new, mode).await.expect("it joins");
+    group.wait_voters(new + 1).await;
+    new
+}
+
 /// Three replicas, all down: the first of these has everything; the second acknowledged it too, but its disk is one from before; the third
 /// was away.
 struct WentBack {
@@ -65,6 +74,11 @@ async fn went_back() -> WentBack {
     WentBack { group, whole, old, away }
 }
 
+async fn leader_within(group: &Group, seconds: u64) -> Option<usize> {
+    until(Duration::from_secs(seconds), || group.running().find(|(_, replica)| replica.is_leader()).map(|(n, _)| n))
+        .await
+}
+
 fn sessions(group: &Group, n: usize) -> usize {
     group.replica(n).state().sessions.iter().count()
 }
@@ -76,9 +90,7 @@ async fn a_majority_with_an_old_copy_waits_for_who_has_everything() {
     let copied = std::fs::read(&place).expect("it said where it lay");
     group.resume(old).await;
     group.resume(away).await;
-    let elected =
-        until(Duration::from_secs(3), || group.running().find(|(_, replica)| replica.is_leader()).map(|_| ()));
-    assert_eq!(elected.await, None, "these two lack what was acknowledged");
+    assert_eq!(leader_within(&group, 3).await, None, "these two lack what was acknowledged");
     group.resume(whole).await;
     for request in 0..ALL + 1 {
         group.open_session(request).await;
@@ -206,18 +218,80 @@ async fn a_copy_gives_no_majority_to_a_leader_that_may_be_deposed() {
     group.stop_all().await;
 }
 
-/// The copy waits for a member that is gone, and knows nothing of the one that leads.
+/// Of five replicas only the two that the copy does not know have all that was acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_that_is_older_than_the_membership_follows_a_leader_with_a_majority() {
+async fn a_copy_waits_for_members_that_joined_since_it_was_made() {
+    let mut group = Group::of(3).await;
+    let old = (group.leader().await + 1) % 3;
+    let aside = set_aside(&mut group, old).await;
+    let new = [join(&mut group).await, join(&mut group).await];
+    group.assert_equal().await;
+    let away = [(old + 1) % 3, (old + 2) % 3];
+    for n in away {
+        group.kill(n).await;
+    }
+    group.open_session(1).await;
+    for n in new {
+        group.kill(n).await;
+    }
+    go_back(&mut group, old, &aside).await;
+    for n in away {
+        group.resume(n).await;
+    }
+    assert_eq!(leader_within(&group, 3).await, None, "these three lack what was acknowledged");
+    for n in new {
+        group.resume(n).await;
+    }
+    group.open_session(2).await;
+    group.assert_equal().await;
+    assert_eq!(sessions(&group, old), 2);
+    group.stop_all().await;
+}
+
+/// By its own membership it has a majority alone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_from_before_any_other_joined_does_not_lead_alone() {
+    let mut group = Group::of(1).await;
+    let aside = set_aside(&mut group, 0).await;
+    join(&mut group).await;
+    join(&mut group).await;
+    group.kill(0).await;
+    group.open_session(1).await;
+    let leader = group.leader().await;
+    group.kill(leader).await;
+    put_back(&aside, &group.places[0].dir);
+    group.resume(0).await;
+    assert_eq!(leader_within(&group, 5).await, None, "one member knows of another that is silent");
+    group.resume(leader).await;
+    group.open_session(2).await;
+    group.assert_equal().await;
+    assert_eq!(sessions(&group, 0), 2);
+    group.stop_all().await;
+}
+
+/// The member that is down never answers.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_follows_a_leader_that_has_a_majority_without_it() {
+    let mut group = Group::of(5).await;
+    let leader = group.leader().await;
+    let (old, away) = ((leader + 1) % 5, (leader + 2) % 5);
+    let aside = set_aside(&mut group, old).await;
+    group.kill(away).await;
+    go_back(&mut group, old, &aside).await;
+    group.open_session(1).await;
+    group.assert_equal().await;
+    group.stop_all().await;
+}
+
+/// The copy knows a member that is gone, and nothing of the one that leads.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_that_is_older_than_the_membership_does_not_wait_for_a_removed_member() {
     let mut group = Group::of(3).await;
     let leader = group.leader().await;
     let (old, gone) = ((leader + 1) % 3, (leader + 2) % 3);
     let aside = set_aside(&mut group, old).await;
     let copied = std::fs::read(aside.join("PLACE")).expect("it said where it lay");
-    let new = group.add_place().await;
-    let mode = group.join_mode(leader);
-    group.start(new, mode).await.expect("it joins");
-    group.wait_voters(4).await;
+    let new = join(&mut group).await;
     let id = group.replica(gone).id();
     group.kill(gone).await;
     group.replica(group.leader().await).remove(id).await.expect("removed");

@@ -16,8 +16,8 @@ use proto::client::JOIN_TOKEN;
 use proto::v1::peer_client::PeerClient;
 use proto::v1::{
     FetchHistoryRequest, FetchSnapshotRequest, HistoryRow, IdentifyReplicaReply, IdentifyReplicaRequest, Introduction,
-    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, ReadIndexRequest,
-    SnapshotPart, TryLargeRequest,
+    IntroductionReply, KeyStage, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, MembershipRequest,
+    ReadIndexRequest, SnapshotPart, TryLargeRequest,
 };
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -30,7 +30,8 @@ use trust::Tls;
 
 use super::ballot::Ballot;
 use super::book::Book;
-use super::types::Peer;
+use super::types::{Peer, StoredMembership};
+use super::wire;
 use crate::sockets;
 
 /// Metadata of each call: the cluster and the replica that it is meant for, since an address may pass to another
@@ -233,6 +234,16 @@ impl Pool {
             }
             // The first release does not have this call.
             Err(status) if status.code() == Code::Unimplemented => Ok(Program { level: 1, other_token: false }),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Asks a peer for its newest membership; `None` if its program is too old to tell.
+    pub async fn membership(&self, of: u64, peer: &Peer) -> Result<Option<StoredMembership>, Status> {
+        let mut client = self.client(of, &peer.peer_addr, Lane::Control)?;
+        match within(READ_INDEX, client.membership(MembershipRequest {})).await {
+            Ok(reply) => wire::open(reply.into_inner()).map(Some).map_err(|err| Status::data_loss(err.to_string())),
+            Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status),
         }
     }

@@ -6,14 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use proto::Secret;
 use proto::client::JOIN_TOKEN;
 use proto::v1::snapshot_part::What;
 use proto::v1::{
     FetchHistoryRequest, FetchSnapshotRequest, HistoryRow, IdentifyReplicaReply, IdentifyReplicaRequest, Introduction,
-    IntroductionReply, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, MissingFilesReply, MissingFilesRequest,
-    PeerBytes, ReadIndexReply, ReadIndexRequest, SnapshotPart, TryLargeReply, TryLargeRequest,
+    IntroductionReply, KeysHeld, KeysOrder, KnownLevelReply, KnownLevelRequest, MembershipRequest, MissingFilesReply,
+    MissingFilesRequest, PeerBytes, ReadIndexReply, ReadIndexRequest, SnapshotPart, TryLargeReply, TryLargeRequest,
 };
 use statemachine::storage::{self, StateImage};
 use statemachine::{JobId, LEVEL, State};
@@ -75,8 +76,7 @@ impl PeerService {
     /// Refuses a leader that this replica may not follow.
     fn check_leader<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.check(request)?;
-        let from = said(request, FROM).and_then(|from| from.parse().ok());
-        if self.caution.may_follow(from.zip(said(request, AT))) {
+        if self.caution.may_follow() {
             return Ok(());
         }
         Err(Status::unavailable("this replica's directory is a copy, and not every other member has answered it yet"))
@@ -204,9 +204,15 @@ impl proto::v1::peer_server::Peer for PeerService {
         Ok(Response::new(self.acquaintance.identity()))
     }
 
+    async fn membership(&self, _: Request<MembershipRequest>) -> Result<Response<PeerBytes>, Status> {
+        let newest = self.raft.metrics().borrow_watched().membership_config.clone();
+        Ok(Response::new(wire::seal(&*newest)))
+    }
+
     async fn introduce(&self, request: Request<Introduction>) -> Result<Response<IntroductionReply>, Status> {
         let Introduction { replica_id, process, peer_addr, api_addr } = request.into_inner();
         let claimed = Peer { peer_addr, api_addr };
+        self.caution.hear(replica_id, claimed.clone());
         let shut = self.acquaintance.finds_shut(replica_id, &claimed.api_addr);
         let met = self.acquaintance.meet(replica_id, Some(process), &claimed).await;
         let moved = self.acquaintance.moved();
