@@ -221,6 +221,10 @@ impl Group {
     pub fn copy_disk(&self, id: u64, back: bool) -> io::Result<()> {
         let (dir, aside) = (self.dir(id), self.root.join(format!("{}.old", host(id))));
         if !back {
+            // An earlier copy may never have been put back: its files must not get into this one.
+            if aside.exists() {
+                std::fs::remove_dir_all(&aside)?;
+            }
             return copy_dir(&dir, &aside);
         }
         std::fs::remove_dir_all(&dir)?;
