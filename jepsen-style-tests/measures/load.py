@@ -9,19 +9,17 @@ LIVE = 100_000
 
 def submit(cluster, options):
     for clients in (1, 64, 256):
-        before = sum(cluster.cpu_all_s())
         out, _ = cluster.bench("submit", "--clients", str(clients), "--seconds", str(options.seconds)).communicate()
         report = json.loads(out)
         report["missing"] = sum(report["missing"].values())
-        say(figure="submit", servers_cpu_cores=round((sum(cluster.cpu_all_s()) - before) / report["seconds"], 2), **report)
+        say(figure="submit", **report)
 
 
 def batch(cluster, options):
-    before = sum(cluster.cpu_all_s())
     out, _ = cluster.bench("submit", "--clients", "64", "--batch", "100", "--seconds", str(options.seconds)).communicate()
     report = json.loads(out)
     report["missing"] = sum(report["missing"].values())
-    say(figure="batch", servers_cpu_cores=round((sum(cluster.cpu_all_s()) - before) / report["seconds"], 2), **report)
+    say(figure="batch", **report)
 
 
 def cost(cluster, options):
