@@ -88,7 +88,7 @@ use_binary() {
 
 build_release() {
   command -v cargo >/dev/null || die "cargo is not there, and ARES_BIN names no ares binary: install Rust from https://rustup.rs"
-  say "Building the release binary: some minutes at the first time."
+  say "Building the release binary: at the first time up to half an hour on two cores."
   (cd -- "$REPO" && cargo build --release --package cli) >&2 || die "the build failed"
 }
 
