@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::support::{Group, SOON, session, until};
 use raft_node::identity::{IMAGE_DIR, IdentityError, LOG_DIR};
@@ -123,7 +123,7 @@ async fn a_copy_that_is_accepted_votes_at_once() {
 
 /// No other member knows more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_in_a_group_of_one_is_not_held_up() {
+async fn a_copy_in_a_group_of_one_leads() {
     let mut group = Group::of(1).await;
     group.open_session(1).await;
     group.kill(0).await;
@@ -208,8 +208,9 @@ async fn a_copy_gives_no_majority_to_a_leader_that_may_be_deposed() {
     let aside = set_aside(&mut group, old).await;
     group.kill(away).await;
     go_back(&mut group, old, &aside).await;
-    let acknowledged = tokio::time::timeout(VOTE + Duration::from_secs(3), group.replica(leader).propose(session(1)));
-    assert!(!matches!(acknowledged.await, Ok(Ok(_))), "a write was acknowledged");
+    // From then on the copy looks for a leader that has a majority without it.
+    tokio::time::sleep(VOTE).await;
+    assert!(group.replica(leader).propose(session(1)).await.is_err(), "a write was acknowledged");
     assert!(group.replica(leader).reads().read_index().await.is_err(), "a read was answered");
     assert_eq!(sessions(&group, leader), 1, "the write was committed");
     group.resume(away).await;
@@ -296,7 +297,9 @@ async fn a_copy_that_is_older_than_the_membership_does_not_wait_for_a_removed_me
     group.kill(gone).await;
     group.replica(group.leader().await).remove(id).await.expect("removed");
     group.wait_voters(3).await;
+    let began = Instant::now();
     while group.leader().await != new {
+        assert!(began.elapsed() < SOON, "the new member takes over");
         let _ = group.replica(group.leader().await).transfer(Some(group.replica(new).id())).await;
     }
     go_back(&mut group, old, &aside).await;
