@@ -15,7 +15,7 @@ use raft_node::raft::wire;
 use statemachine::State;
 use statemachine::record::LogPosition;
 use statemachine::settings::Settings;
-use statemachine::storage::codec::decode_entry;
+use statemachine::storage::codec::read_entry;
 use statemachine::storage::{self, LogBounds, Snapshot, Source, snapshot};
 use tempfile::TempDir;
 
@@ -76,7 +76,7 @@ async fn replay(state: &mut State, dir: &Path, upto: u64) {
         let at = entry.log_id;
         match entry.payload {
             EntryPayload::Normal(Payload(bytes)) => {
-                state.apply(&decode_entry(&bytes).expect("it decodes")).expect("a known level");
+                state.apply_logged(read_entry(&bytes).expect("it decodes")).expect("a known level");
             }
             EntryPayload::Membership(membership) => {
                 state.set_membership(wire::encode(&StoredMembership::new(Some(at), membership)).to_vec());

@@ -13,13 +13,15 @@ pub(crate) struct Ctx<'a> {
     pub request: Option<RequestId>,
     /// The revision that this command gets if it changes the keyspace.
     pub rev: Revision,
+    /// The id that the next job would have got when the command began.
+    pub next_job: u64,
     pub changes: Vec<Change>,
 }
 
 impl<'a> Ctx<'a> {
     pub(crate) fn new(state: &State, salt: u64, actor: &'a str, request: Option<RequestId>) -> Self {
         let rev = Revision(state.meta.rev.0.saturating_add(1));
-        Self { salt, actor, request, rev, changes: Vec::new() }
+        Self { salt, actor, request, rev, next_job: state.meta.next_job, changes: Vec::new() }
     }
 
     pub(crate) fn tell(&mut self, change: Change) {

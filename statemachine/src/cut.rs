@@ -78,6 +78,9 @@ impl Shape {
             return None;
         }
         let most = most_nodes(self, settings);
+        if most > 0 && (1..=MAX_GPUS).contains(&(self.gpus() as usize)) {
+            return None;
+        }
         let mut any = Having::default();
         any.add(MAX_GPUS, most);
         if any.fewest(self, most).is_some() {

@@ -3,6 +3,7 @@
 //! An event holds the values of its keys at that time. The exception is a job's spec, which is read from its record.
 //! `keyspace` turns events into keys and values.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::id::*;
@@ -99,15 +100,21 @@ impl State {
         Ok((self.first_event_after(rev)..self.events.len()).filter_map(|at| self.events.get(at)))
     }
 
-    /// Turns the changes of one command into events of the next revision.
-    pub(crate) fn publish(&mut self, changes: Vec<Change>) {
+    /// Turns the changes of one command into events of the next revision. `new_jobs`: the ids that it has given out.
+    pub(crate) fn publish(&mut self, changes: Vec<Change>, new_jobs: Range<u64>) {
         if changes.is_empty() {
             return;
         }
         self.meta.rev = Revision(self.meta.rev.0.saturating_add(1));
         for (sub, what) in Change::last_of_each(changes).into_iter().enumerate() {
+            let is_new = match &what {
+                Change::JobSubmitted { job } => new_jobs.contains(&job.0),
+                Change::TaskState { task, .. } => new_jobs.contains(&task.job.0),
+                _ => false,
+            };
+            debug_assert!(!is_new || self.lives(&what).is_empty(), "{what:?} is of a new job");
             // Earlier releases don't know this field.
-            let lives = if self.meta.level >= 2 { self.lives(&what) } else { Vec::new() };
+            let lives = if self.meta.level >= 2 && !is_new { self.lives(&what) } else { Vec::new() };
             let event = Event {
                 rev: self.meta.rev,
                 sub: u16::try_from(sub).unwrap_or(u16::MAX),
@@ -147,15 +154,17 @@ impl State {
         self.event_bytes = self.event_bytes.saturating_sub(bytes);
     }
 
+    /// Searches from the end in growing steps, since most readers have seen all but the last few.
     fn first_event_after(&self, rev: Revision) -> usize {
-        let (mut low, mut high) = (0, self.events.len());
+        let is_seen = |at: usize| self.events.get(at).is_some_and(|event| event.rev <= rev);
+        let (mut high, mut step) = (self.events.len(), 16);
+        while high > step && !is_seen(high - step) {
+            (high, step) = (high - step, 4 * step);
+        }
+        let mut low = high.saturating_sub(step);
         while low < high {
             let middle = low.midpoint(high);
-            if self.events.get(middle).is_some_and(|event| event.rev <= rev) {
-                low = middle + 1;
-            } else {
-                high = middle;
-            }
+            if is_seen(middle) { low = middle + 1 } else { high = middle }
         }
         low
     }
@@ -183,6 +192,17 @@ mod tests {
         state.meta.settings.event_ring = ring;
         state.restore_events(stored(events));
         state.events.iter().map(|event| (event.rev.0, event.sub)).collect()
+    }
+
+    #[test]
+    fn the_events_after_any_revision_are_found_in_a_ring_of_any_length() {
+        for last in [0, 1, 5, 6, 26, 27, 400] {
+            let all: Vec<(u64, u16)> = (1..=last).flat_map(|rev| (0..3).map(move |sub| (rev, sub))).collect();
+            let state = State { events: stored(&all).into_iter().collect(), ..State::default() };
+            for rev in 0..=last + 1 {
+                assert_eq!(state.first_event_after(Revision(rev)), all.partition_point(|event| event.0 <= rev));
+            }
+        }
     }
 
     #[test]

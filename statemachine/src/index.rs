@@ -6,9 +6,7 @@ use crate::ctx::Ctx;
 use crate::event::{Change, QueuePlace};
 use crate::id::*;
 use crate::record::*;
-use crate::state::{
-    Awaited, Calendar, CalendarKind, Index, Kin, Leaver, NameKind, QueueKey, State, Timer, TimerKind, Waiter,
-};
+use crate::state::{Awaited, Calendar, CalendarKind, Index, Kin, Leaver, QueueKey, State, Timer, TimerKind, Waiter};
 use crate::view::{TaskView, task_view};
 
 /// A job's entries in the indexes.
@@ -35,6 +33,8 @@ struct Shown {
     standing: Standing,
     tenant: TenantId,
     task: TaskView,
+    /// The last revision of `/state/ID`.
+    rev: Revision,
     lease: Option<(Token, LeasePhase, Option<VerdictKind>, Option<Master>)>,
     result: bool,
     /// Starts and ends that this job waits for.
@@ -75,10 +75,9 @@ impl State {
         } else if waits(&before) && (!waits(&after) || begun(&before) != begun(&after)) {
             self.drop_claims_of(id);
         }
-        self.index.move_standing(
-            before.as_ref().map(|shown| shown.standing).unwrap_or_default(),
-            after.as_ref().map(|shown| shown.standing).unwrap_or_default(),
-        );
+        let none = Standing::default();
+        let [old, new] = [&before, &after].map(|shown| shown.as_ref().map_or(&none, |shown| &shown.standing));
+        self.index.move_standing(old, new);
         if let Some(after) = &after {
             self.tell_queue(ctx, before.as_ref(), after);
             self.tell_retry(ctx, id, before.as_ref(), after);
@@ -135,8 +134,9 @@ impl State {
     }
 
     fn shown(&self, id: JobId) -> Option<Shown> {
-        let job = &self.jobs.get(&id)?.value;
-        let task = self.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
+        let (job, task) = (self.jobs.get(&id)?, self.tasks.get(&TaskKey::only(id)));
+        let rev = task.map_or(job.mod_rev, |task| task.mod_rev);
+        let (job, task) = (&job.value, task.map(|task| &task.value));
         let lease = task.and_then(|task| match task.phase {
             Phase::Leased { token } => self.leases.get(&token).map(|lease| {
                 let lease = &lease.value;
@@ -148,6 +148,7 @@ impl State {
             standing: standing(id, job, task, &self.meta.settings),
             tenant: job.tenant,
             task: task_view(self, job, task),
+            rev,
             lease,
             result: task.is_some_and(|task| task.result.is_some()),
             parents: job.waits_for().map(Awaited::by).collect(),
@@ -212,7 +213,7 @@ impl State {
         if before.is_some_and(|shown| shown.task == after.task) {
             return;
         }
-        if self.tasks.update(&TaskKey::only(id), |task| task.bump(ctx.rev)).is_none() {
+        if after.rev != ctx.rev && self.tasks.update(&TaskKey::only(id), |task| task.bump(ctx.rev)).is_none() {
             self.jobs.update(&id, |job| job.bump(ctx.rev));
         }
         ctx.tell(Change::TaskState { task: TaskKey::only(id), state: after.task.clone() });
@@ -236,7 +237,7 @@ impl State {
         let mut index = Index::default();
         for (id, job) in self.jobs.iter() {
             let task = self.tasks.get(&TaskKey::only(*id)).map(|task| &task.value);
-            index.move_standing(Standing::default(), standing(*id, &job.value, task, &self.meta.settings));
+            index.move_standing(&Standing::default(), &standing(*id, &job.value, task, &self.meta.settings));
             index.paced.extend(job.value.peers().map(|parent| (parent, *id)));
             for parent in job.value.waits_for().map(Awaited::by) {
                 index.dependants.insert((parent, *id));
@@ -247,8 +248,8 @@ impl State {
         }
         for (key, name) in self.names.iter() {
             match key {
-                NameKey::User(id) => drop(index.names.insert((NameKind::User, name.clone()), id.0)),
-                NameKey::GpuType(id) => drop(index.names.insert((NameKind::GpuType, name.clone()), u32::from(id.0))),
+                NameKey::User(id) => drop(index.user_by_name.insert(name.clone(), *id)),
+                NameKey::GpuType(id) => drop(index.gpu_type_by_name.insert(name.clone(), *id)),
                 NameKey::Node(id) => drop(index.removed_nodes.insert((name.clone(), *id))),
                 NameKey::Tenant(_) => {}
             }
@@ -257,6 +258,7 @@ impl State {
         let removed_replicas = self.removed_machines.iter().filter(|(_, machine)| machine.is_replica);
         index.removed_replicas.extend(removed_replicas.map(|(key, _)| *key));
         index.last_use.extend(self.last_use.iter().map(|(key, last)| (last.day, *key)));
+        index.body_bytes = self.tenants.iter().fold(0, |sum, (_, tenant)| sum.saturating_add(tenant.body_bytes));
         for (id, tenant) in self.tenants.iter().filter(|(_, tenant)| !tenant.removed) {
             index.tenant_by_name.insert(tenant.name.clone(), *id);
         }
@@ -363,11 +365,13 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
 
 /// Adds or subtracts one; removes counts of zero.
 fn count(counts: &mut imbl::OrdMap<(TenantId, UserId), u32>, owner: (TenantId, UserId), more: bool) {
-    let before = counts.get(&owner).copied().unwrap_or(0);
-    match if more { before.saturating_add(1) } else { before.saturating_sub(1) } {
-        0 => counts.remove(&owner),
-        now => counts.insert(owner, now),
-    };
+    match counts.get_mut(&owner) {
+        Some(count) if more => *count = count.saturating_add(1),
+        Some(count) if *count > 1 => *count -= 1,
+        Some(_) => drop(counts.remove(&owner)),
+        None if more => drop(counts.insert(owner, 1)),
+        None => {}
+    }
 }
 
 impl Index {
@@ -396,7 +400,7 @@ impl Index {
         self.bound.extend(new.bound);
     }
 
-    fn move_standing(&mut self, old: Standing, new: Standing) {
+    fn move_standing(&mut self, old: &Standing, new: &Standing) {
         if old == new {
             return;
         }
@@ -404,7 +408,7 @@ impl Index {
             old.owner.into_iter().for_each(|owner| count(&mut self.live, owner, false));
             new.owner.into_iter().for_each(|owner| count(&mut self.live, owner, true));
         }
-        self.move_abroad(&old, &new);
+        self.move_abroad(old, new);
         if let Some(waiter) = old.queue {
             self.dequeue(&waiter);
         }

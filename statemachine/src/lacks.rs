@@ -47,8 +47,8 @@ impl State {
 
     /// Whether some machine lacks this account or thing.
     pub(crate) fn is_lacked(&self, what: &str) -> bool {
-        let first = (what.to_owned(), NodeId(0));
-        self.index.lacks.range(first..).next().is_some_and(|(lacked, _)| lacked == what)
+        let lacks = &self.index.lacks;
+        !lacks.is_empty() && lacks.get_next(&(what.to_owned(), NodeId(0))).is_some_and(|(lacked, _)| lacked == what)
     }
 
     /// Whether the attempt ended since its machine lacks what the job needs, and is known for that.

@@ -84,8 +84,8 @@ pub struct Index {
     pub dependants: OrdSet<(Awaited, JobId)>,
     /// Starts and ends of parents that their children have not been told yet.
     pub ripe: OrdSet<Awaited>,
-    /// Ids of interned names, by text.
-    pub names: OrdMap<(NameKind, String), u32>,
+    pub user_by_name: OrdMap<String, UserId>,
+    pub gpu_type_by_name: OrdMap<String, GpuTypeId>,
     /// Names by the day of their last use.
     pub last_use: OrdSet<(u32, NameKey)>,
     pub removed_nodes: OrdSet<(String, NodeId)>,
@@ -132,6 +132,8 @@ pub struct Index {
     pub pacing: OrdSet<JobId>,
     /// Clients' own keys that end with a session.
     pub leased: OrdSet<(SessionId, String)>,
+    /// `Tenant::body_bytes` of all tenants.
+    pub body_bytes: u64,
     /// Bytes of all of clients' own keys and their values.
     pub user_bytes: u64,
     /// Jobs that may run in another cluster, and wait for room alone.
@@ -324,10 +326,4 @@ pub enum CalendarKind {
     Deadline(JobId),
     ReservationBegins(ReservationId),
     ReservationEnds(ReservationId),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NameKind {
-    User,
-    GpuType,
 }

@@ -382,7 +382,7 @@ fn lives<'a>(kvs: impl Iterator<Item = &'a Kv>) -> Vec<(&'a str, Revision, Revis
 fn replay(log: &[Entry], state: &mut State) {
     for entry in log {
         let bytes = codec::encode_entry(entry);
-        state.apply(&codec::decode_entry(&bytes).expect("what was encoded decodes")).expect("a known level");
+        state.apply_logged(codec::read_entry(&bytes).expect("what was encoded decodes")).expect("a known level");
     }
 }
 

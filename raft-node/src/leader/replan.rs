@@ -150,8 +150,8 @@ impl Settled {
                 .is_some_and(|job| !self.knows(&job.value) || state.may_preempt(&job.value)),
             // The planned start may have been that of the task that left the queue.
             Change::Dequeued { .. } => !self.barred.is_empty(),
-            // A new time limit may let the job start, or change when its room becomes free.
-            Change::JobSubmitted { job } => state.jobs.get(job).is_some_and(|job| job.value.changed().is_some()),
+            // Its key is not new. A new time limit may let the job start, or change when its room becomes free.
+            Change::JobSubmitted { .. } => !event.lives.is_empty(),
             _ => false,
         });
         self.seen = state.meta.rev;

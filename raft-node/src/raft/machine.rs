@@ -440,15 +440,16 @@ impl Shared {
     fn apply_one(&self, entry: &Entry) -> io::Result<ApplyReply> {
         let decoded = match &entry.payload {
             EntryPayload::Normal(Payload(bytes)) => {
-                Some(codec::decode_entry(bytes).map_err(|err| unreadable(entry, &err))?)
+                Some(codec::read_entry(bytes).map_err(|err| unreadable(entry, &err))?)
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
+        let mark = decoded.as_ref().and_then(|decoded| Mark::set_by(decoded.entry()));
         let mut live = self.live();
         let mut outcomes = Vec::new();
         live.half_applied = true;
-        if let Some(decoded) = &decoded {
-            let applied = live.state.apply(decoded);
+        if let Some(decoded) = decoded {
+            let applied = live.state.apply_logged(decoded);
             outcomes = applied.map_err(|too_new| {
                 live.half_applied = false;
                 unreadable(entry, &too_new)
@@ -462,8 +463,8 @@ impl Shared {
         live.state.set_applied(LogPosition { term, leader: node_id, index: entry.log_id.index });
         live.half_applied = false;
         live.uncut_bytes += payload_len(entry);
-        if let Some(decoded) = &decoded {
-            self.mark.keep(decoded, &live.state);
+        if let Some(request) = mark {
+            self.mark.keep(request, &live.state);
         }
         if entry.log_id.index.is_multiple_of(DIGEST_EVERY) {
             live.to_digest = Some(live.state.clone());

@@ -22,12 +22,14 @@ pub struct Marked {
 pub struct Mark(watch::Sender<Option<Arc<Marked>>>);
 
 impl Mark {
-    /// Keeps the state after an entry if that holds a mark.
-    pub fn keep(&self, entry: &Entry, state: &State) {
-        let marks = entry.cmds.iter().filter(|cmd| matches!(cmd.body, Command::Mark));
-        if let Some(request) = marks.filter_map(|cmd| cmd.request).next_back() {
-            self.0.send_replace(Some(Arc::new(Marked { request, state: state.clone() })));
-        }
+    /// The request of the entry's last mark, if it holds one.
+    pub fn set_by(entry: &Entry) -> Option<RequestId> {
+        entry.cmds.iter().filter(|cmd| matches!(cmd.body, Command::Mark)).filter_map(|cmd| cmd.request).next_back()
+    }
+
+    /// Keeps the state after the entry of this request's mark.
+    pub fn keep(&self, request: RequestId, state: &State) {
+        self.0.send_replace(Some(Arc::new(Marked { request, state: state.clone() })));
     }
 
     /// The state at the mark of this request, once it is applied here; `None` if that does not happen in time, or the

@@ -78,6 +78,7 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
         // Tasks of an array have no body of their own.
         let bytes = state.bodies.remove(&id).map_or(0, |body| u64::try_from(body.size()).unwrap_or(u64::MAX));
         state.tenants.update(&job.value.tenant, |tenant| tenant.body_bytes = tenant.body_bytes.saturating_sub(bytes));
+        state.index.body_bytes = state.index.body_bytes.saturating_sub(bytes);
         let bucket = retain::archive_bucket(state.meta.clock_ms);
         let newest_wall_ms = state.meta.wall_ms;
         let row = HistoryRow { id, job, body, task, bucket };

@@ -94,9 +94,9 @@ fn submit_guest(
     if state.guests.len() >= LOANS && state.guests_of(home.cluster, false).count() >= LOANS {
         return Err(format!("it has {LOANS} guests of {name}, the limit"));
     }
-    let submit = hosting.submission(offer.submit.clone());
-    let mut own = Ctx { salt: ctx.salt, actor: &hosting.account, request: None, rev: ctx.rev, changes: Vec::new() };
-    let Reply::Stored(StoredReply::Job(id)) = submit::apply(state, &mut own, &submit).map_err(|no| no.detail)? else {
+    let submit = Box::new(hosting.submission(offer.submit.clone()));
+    let mut own = Ctx { actor: &hosting.account, request: None, changes: Vec::new(), ..*ctx };
+    let Reply::Stored(StoredReply::Job(id)) = submit::apply(state, &mut own, submit).map_err(|no| no.detail)? else {
         return Err("the submission made no job".to_owned());
     };
     ctx.changes.append(&mut own.changes);

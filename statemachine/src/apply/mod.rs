@@ -67,6 +67,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::settings::Settings;
 use crate::state::State;
+use crate::storage::codec::Logged;
 
 /// The entry needs a newer binary. This replica must stop: if it skipped the entry, its state would differ from the
 /// others'.
@@ -102,12 +103,17 @@ impl State {
         state
     }
 
+    /// [`State::apply_logged`] for an entry that was not read from a log.
+    pub fn apply(&mut self, entry: &Entry) -> Result<Vec<Outcome>, TooNew> {
+        self.apply_logged(entry.clone().into())
+    }
+
     /// Applies one entry: time, due timers, commands, chores. Returns one outcome per command, in order.
     ///
     /// Every replica runs this on the same entries and must reach the same state. So it must never read a clock, draw
     /// random numbers, do I/O or depend on hash order: the replicas would diverge without notice. It must never panic
     /// either: every replica would stop at the same entry, and again after each restart.
-    pub fn apply(&mut self, entry: &Entry) -> Result<Vec<Outcome>, TooNew> {
+    pub fn apply_logged(&mut self, Logged { entry, digests }: Logged) -> Result<Vec<Outcome>, TooNew> {
         if entry.level > LEVEL {
             return Err(TooNew { needs: entry.level });
         }
@@ -116,7 +122,8 @@ impl State {
         self.meta.move_on(entry.clock_ms, entry.wall_ms);
         dependents::follow_clock(self, entry.salt, before_wall_ms);
         clock::fire_timers(self, entry.salt);
-        let outcomes = entry.cmds.iter().map(|cmd| self.run(cmd, entry.salt)).collect();
+        let outcomes =
+            entry.cmds.into_iter().zip(digests).map(|(cmd, digest)| self.run(cmd, digest, entry.salt)).collect();
         clock::run_chores(self, entry.salt);
         names::forget_unused(self, before_ms);
         #[cfg(debug_assertions)]
@@ -151,15 +158,15 @@ impl State {
         self.index.calendar.get_min().map(|rule| rule.due_wall_ms)
     }
 
-    fn run(&mut self, cmd: &Cmd, salt: u64) -> Outcome {
-        let digest = match requests::admit(self, cmd) {
+    fn run(&mut self, cmd: Cmd, digest: Option<u128>, salt: u64) -> Outcome {
+        let digest = match requests::admit(self, &cmd, digest) {
             requests::Admitted::Fresh(digest) => digest,
             requests::Admitted::Known(reply) => return Outcome::Replayed(reply),
             requests::Admitted::Refused(rejection) => return Outcome::Rejected(rejection),
         };
         let draft = if self.meta.level >= 2 { Draft::of(self, &cmd.actor, &cmd.body) } else { None };
         let mut ctx = Ctx::new(self, salt, &cmd.actor, cmd.request);
-        match self.dispatch(&mut ctx, &cmd.body) {
+        match self.dispatch(&mut ctx, cmd.body) {
             Ok(reply) => {
                 if let (Some(id), Some(digest), Reply::Stored(reply)) = (cmd.request, digest, &reply) {
                     requests::remember(self, id, digest, *reply);
@@ -177,62 +184,62 @@ impl State {
         }
     }
 
-    fn dispatch(&mut self, ctx: &mut Ctx<'_>, command: &Command) -> Result<Reply, Rejection> {
+    fn dispatch(&mut self, ctx: &mut Ctx<'_>, command: Command) -> Result<Reply, Rejection> {
         match command {
             Command::SubmitJob(submit) => submit::apply(self, ctx, submit),
-            Command::Cancel { job } => cancel::apply(self, ctx, *job),
-            Command::Plan(plan) => plan::apply(self, ctx, plan),
-            Command::RegisterNode(register) => register::apply(self, ctx, register),
-            Command::GpuHealth(change) => gpu_health::apply(self, ctx, change),
-            Command::Report(report) => report::apply(self, ctx, report),
-            Command::NodeSilent { node, epoch, tokens } => node_silent::apply(self, ctx, *node, *epoch, tokens),
-            Command::LeaseDue { token, cause } => lease_due::apply(self, ctx, *token, *cause),
-            Command::ConfirmDead { node, token } => confirm_dead::apply(self, ctx, *node, *token),
-            Command::OpenSession { owner, ttl_ms } => session::open(self, owner, *ttl_ms),
-            Command::EndSession { session } => session::end(self, ctx, *session),
-            Command::Acquire { session, name } => lock::acquire(self, ctx, *session, name),
-            Command::Unlock { session, name } => lock::unlock(self, ctx, *session, name),
-            Command::Member { replica, level } => member::apply(self, *replica, *level),
-            Command::Compact { rev } => compact::apply(self, *rev),
-            Command::Retain { bucket } => retain::apply(self, *bucket),
+            Command::Cancel { job } => cancel::apply(self, ctx, job),
+            Command::Plan(plan) => plan::apply(self, ctx, &plan),
+            Command::RegisterNode(register) => register::apply(self, ctx, &register),
+            Command::GpuHealth(change) => gpu_health::apply(self, ctx, &change),
+            Command::Report(report) => report::apply(self, ctx, &report),
+            Command::NodeSilent { node, epoch, tokens } => node_silent::apply(self, ctx, node, epoch, &tokens),
+            Command::LeaseDue { token, cause } => lease_due::apply(self, ctx, token, cause),
+            Command::ConfirmDead { node, token } => confirm_dead::apply(self, ctx, node, token),
+            Command::OpenSession { owner, ttl_ms } => session::open(self, &owner, ttl_ms),
+            Command::EndSession { session } => session::end(self, ctx, session),
+            Command::Acquire { session, name } => lock::acquire(self, ctx, session, &name),
+            Command::Unlock { session, name } => lock::unlock(self, ctx, session, &name),
+            Command::Member { replica, level } => member::apply(self, replica, level),
+            Command::Compact { rev } => compact::apply(self, rev),
+            Command::Retain { bucket } => retain::apply(self, bucket),
             Command::Mark | Command::Tick | Command::Note { .. } => Ok(Reply::Stored(StoredReply::Done)),
-            Command::NodeAdmin { node, out } => node_admin::apply(self, ctx, *node, out.as_ref()),
-            Command::Hold { job } => hold::hold(self, ctx, *job),
-            Command::Release { job } => hold::release(self, ctx, *job),
-            Command::Requeue { job } => hold::requeue(self, ctx, *job),
-            Command::SetTenant(set) => tenant::set(self, set),
-            Command::RemoveTenant { name } => tenant::remove(self, name),
-            Command::SetPriority(set) => tenant::set_priority(self, set),
-            Command::RemovePriority { name } => tenant::remove_priority(self, name),
-            Command::Restore { generation, within_ms } => restore::apply(self, ctx, *generation, *within_ms),
-            Command::SetPolicy(set) => policy::set(self, set),
-            Command::Preempt(preempt) => preempt::apply(self, ctx, preempt),
-            Command::Checkpoint { token, path, step } => checkpoint::apply(self, *token, path, *step),
-            Command::CreateReservation(create) => reservation::create(self, ctx, create),
-            Command::EndReservation { name } => reservation::end(self, name),
-            Command::RemoveNode { node } => node_remove::apply(self, ctx, *node),
-            Command::UpdateJob(update) => update::apply(self, ctx, update),
-            Command::Invite(invite) => invitation::invite(self, invite),
-            Command::Accept(accept) => invitation::accept(self, accept),
-            Command::CancelTasks { array, ranges } => cancel_tasks::apply(self, ctx, *array, ranges),
-            Command::HoldTasks { array, ranges, held } => hold_tasks::apply(self, ctx, *array, ranges, *held),
-            Command::SetPerson { name, role } => people::set(self, ctx, name, *role),
-            Command::CreateToken(create) => people::create_token(self, ctx, create),
-            Command::RevokeToken { name } => people::revoke_token(self, ctx, name),
-            Command::ShutOut(what) => shut_out::apply(self, ctx, what),
-            Command::Txn(txn) => txn::apply(self, ctx, txn),
-            Command::GpuAdmin { node, gpu, out } => gpu_admin::apply(self, ctx, *node, *gpu, out.as_deref()),
-            Command::SetLicense { name, count } => license::set(self, name, *count),
-            Command::SetPartition { name, partition } => partition::set(self, name, partition.as_ref()),
-            Command::Traced { rev } => traced::apply(self, *rev),
-            Command::Federate(change) => federate::apply(self, ctx, change),
+            Command::NodeAdmin { node, out } => node_admin::apply(self, ctx, node, out.as_ref()),
+            Command::Hold { job } => hold::hold(self, ctx, job),
+            Command::Release { job } => hold::release(self, ctx, job),
+            Command::Requeue { job } => hold::requeue(self, ctx, job),
+            Command::SetTenant(set) => tenant::set(self, &set),
+            Command::RemoveTenant { name } => tenant::remove(self, &name),
+            Command::SetPriority(set) => tenant::set_priority(self, &set),
+            Command::RemovePriority { name } => tenant::remove_priority(self, &name),
+            Command::Restore { generation, within_ms } => restore::apply(self, ctx, generation, within_ms),
+            Command::SetPolicy(set) => policy::set(self, &set),
+            Command::Preempt(preempt) => preempt::apply(self, ctx, &preempt),
+            Command::Checkpoint { token, path, step } => checkpoint::apply(self, token, &path, step),
+            Command::CreateReservation(create) => reservation::create(self, ctx, &create),
+            Command::EndReservation { name } => reservation::end(self, &name),
+            Command::RemoveNode { node } => node_remove::apply(self, ctx, node),
+            Command::UpdateJob(update) => update::apply(self, ctx, &update),
+            Command::Invite(invite) => invitation::invite(self, &invite),
+            Command::Accept(accept) => invitation::accept(self, &accept),
+            Command::CancelTasks { array, ranges } => cancel_tasks::apply(self, ctx, array, &ranges),
+            Command::HoldTasks { array, ranges, held } => hold_tasks::apply(self, ctx, array, &ranges, held),
+            Command::SetPerson { name, role } => people::set(self, ctx, &name, role),
+            Command::CreateToken(create) => people::create_token(self, ctx, &create),
+            Command::RevokeToken { name } => people::revoke_token(self, ctx, &name),
+            Command::ShutOut(what) => shut_out::apply(self, ctx, &what),
+            Command::Txn(txn) => txn::apply(self, ctx, &txn),
+            Command::GpuAdmin { node, gpu, out } => gpu_admin::apply(self, ctx, node, gpu, out.as_deref()),
+            Command::SetLicense { name, count } => license::set(self, &name, count),
+            Command::SetPartition { name, partition } => partition::set(self, &name, partition.as_ref()),
+            Command::Traced { rev } => traced::apply(self, rev),
+            Command::Federate(change) => federate::apply(self, ctx, &change),
         }
     }
 
     fn finish(&mut self, ctx: Ctx<'_>) {
         #[cfg(debug_assertions)]
         let touched = crate::check::Touched::by(&ctx.changes);
-        self.publish(ctx.changes);
+        self.publish(ctx.changes, ctx.next_job..self.meta.next_job);
         #[cfg(debug_assertions)]
         self.assert_touched(&touched);
     }

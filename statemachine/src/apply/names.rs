@@ -11,7 +11,7 @@ use crate::command::{Code, Rejection};
 use crate::id::*;
 use crate::record::*;
 use crate::settings::Settings;
-use crate::state::{HOUR_MS, NameKind, State};
+use crate::state::{HOUR_MS, State};
 
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// Names forgotten at one time, once an hour.
@@ -31,20 +31,19 @@ pub(super) fn is_slug(name: &str) -> bool {
 impl State {
     /// The id of a user name; a new name gets a new id. Ids are never reused.
     pub(crate) fn intern_user(&mut self, name: &str) -> UserId {
-        let known = self.index.names.get(&(NameKind::User, name.to_owned())).copied();
-        let id = UserId(known.unwrap_or(self.meta.next_user));
+        let known = self.index.user_by_name.get(name).copied();
+        let id = known.unwrap_or(UserId(self.meta.next_user));
         if known.is_none() {
             self.meta.next_user = self.meta.next_user.saturating_add(1);
             self.names.insert(NameKey::User(id), name.to_owned());
-            self.index.names.insert((NameKind::User, name.to_owned()), id.0);
+            self.index.user_by_name.insert(name.to_owned(), id);
         }
         self.note_use(NameKey::User(id));
         id
     }
 
     pub(crate) fn gpu_type(&self, name: &str) -> Option<GpuTypeId> {
-        let id = self.index.names.get(&(NameKind::GpuType, name.to_owned()))?;
-        u16::try_from(*id).ok().map(GpuTypeId)
+        self.index.gpu_type_by_name.get(name).copied()
     }
 
     /// The id of a GPU type; a new type gets a new id. The caller checks with [`State::gpu_types_left`] that there is
@@ -58,7 +57,7 @@ impl State {
         });
         if known.is_none() {
             self.names.insert(NameKey::GpuType(id), name.to_owned());
-            self.index.names.insert((NameKind::GpuType, name.to_owned()), u32::from(id.0));
+            self.index.gpu_type_by_name.insert(name.to_owned(), id);
         }
         self.note_use(NameKey::GpuType(id));
         id
@@ -188,8 +187,8 @@ fn forget(state: &mut State, key: NameKey) {
     }
     let name = state.names.remove(&key).map(|name| (*name).clone()).unwrap_or_default();
     match key {
-        NameKey::User(_) => drop(state.index.names.remove(&(NameKind::User, name))),
-        NameKey::GpuType(_) => drop(state.index.names.remove(&(NameKind::GpuType, name))),
+        NameKey::User(_) => drop(state.index.user_by_name.remove(&name)),
+        NameKey::GpuType(_) => drop(state.index.gpu_type_by_name.remove(&name)),
         NameKey::Node(id) => drop(state.index.removed_nodes.remove(&(name, id))),
         NameKey::Tenant(id) => drop(state.tenants.remove(&id)),
     }

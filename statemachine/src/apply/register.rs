@@ -613,7 +613,7 @@ impl State {
     }
 
     pub(crate) fn has_orphan(&self, job: JobId) -> bool {
-        let first = (job, NodeId(0), Token(0));
-        self.index.orphans.range(first..).next().is_some_and(|orphan| orphan.0 == job)
+        let orphans = &self.index.orphans;
+        !orphans.is_empty() && orphans.get_next(&(job, NodeId(0), Token(0))).is_some_and(|orphan| orphan.0 == job)
     }
 }

@@ -14,7 +14,7 @@ use crate::id::RequestId;
 use crate::record::{Leap, Request, StoredReply};
 use crate::settings::FORMER_LEASE_MS;
 use crate::state::State;
-use crate::storage::codec;
+use crate::storage::codec::digest;
 
 const BUCKET_MS: u64 = 300_000;
 /// Old ids dropped for each new one while the table is over its limit: more than one, so that it shrinks.
@@ -33,15 +33,17 @@ pub(super) enum Admitted {
     Refused(Rejection),
 }
 
-pub(super) fn admit(state: &State, cmd: &Cmd) -> Admitted {
-    let Some(id) = cmd.request else { return Admitted::Fresh(None) };
+/// `logged`: the digest of the command's body.
+pub(super) fn admit(state: &State, cmd: &Cmd, logged: Option<u128>) -> Admitted {
+    debug_assert_eq!(logged, cmd.request.map(|_| digest(&cmd.body)), "the log has the canonical bytes");
+    let Some((id, logged)) = cmd.request.zip(logged) else { return Admitted::Fresh(None) };
     let untraced = without_trace(state, &cmd.body);
     let body = untraced.as_ref().unwrap_or(&cmd.body);
-    let own = digest(body);
+    let own = untraced.as_ref().map_or(logged, digest);
     if let Some(known) = state.requests.get(&id) {
         // Before level 2 a digest had the trace's variables.
         let is_former = |body| former_digest(state, body) == Some(known.body);
-        let is_same = known.body == own || known.body == digest(&cmd.body) || is_former(body) || is_former(&cmd.body);
+        let is_same = known.body == own || known.body == logged || is_former(body) || is_former(&cmd.body);
         if is_same || planted(Bug::DedupIgnoresBody) {
             return Admitted::Known(known.reply);
         }
@@ -77,8 +79,8 @@ fn refuse_new(state: &State, id: RequestId) -> Option<Rejection> {
         }
     }
     let full = u64::try_from(state.requests.len()).is_ok_and(|len| len >= settings.requests);
-    let oldest = state.index.requests.get_min().map_or(0, |(bucket, _)| *bucket);
-    if full && age_ms(state, oldest) < settings.request_keep_least_ms {
+    let oldest = || state.index.requests.get_min().map_or(0, |(bucket, _)| *bucket);
+    if full && age_ms(state, oldest()) < settings.request_keep_least_ms {
         let detail = format!("{} request ids are kept, all too young to be forgotten: retry later", settings.requests);
         return Some(Rejection::new(Code::RequestsFull, detail));
     }
@@ -219,10 +221,4 @@ fn end_ms(bucket: u32) -> u64 {
 /// Cluster time since the bucket's end; 0 if it has not ended.
 fn age_ms(state: &State, bucket: u32) -> u64 {
     state.meta.clock_ms.saturating_sub(end_ms(bucket))
-}
-
-fn digest(command: &Command) -> u128 {
-    let mut bytes = Vec::with_capacity(512);
-    codec::canonical(command, &mut bytes);
-    xxhash_rust::xxh3::xxh3_128(&bytes)
 }

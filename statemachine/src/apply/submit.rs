@@ -17,7 +17,7 @@ use crate::lacks::require_account;
 use crate::record::*;
 use crate::settings::Settings;
 use crate::spec::{After, MAX_LIMIT_MS, NICE_MOST, Retry, Shape};
-use crate::state::{NameKind, State};
+use crate::state::State;
 use crate::transition::By;
 
 /// GPU types that a job may name, in order of preference.
@@ -44,18 +44,18 @@ const PART_BYTES: u32 = 32;
 const DEVICE_BYTES: u32 = 90;
 const MULTIPLIER: std::ops::RangeInclusive<u32> = 1_000..=100_000;
 
-pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) -> Result<Reply, Rejection> {
+pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>) -> Result<Reply, Rejection> {
     let tenant = tenant::find(state, &submit.tenant)?;
     tenant::check_member(state, ctx.actor, tenant)?;
     let queue = find_queue(state, &submit.queue)?;
-    check_fields(state, submit)?;
+    check_fields(state, &submit)?;
     check_shape(&submit.spec.shape, &state.meta.settings)?;
     check_machines(state, &submit.spec.shape)?;
-    abroad::check(state, submit)?;
+    abroad::check(state, &submit)?;
     state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), names::FOR_MACHINES)?;
-    check_room(state, submit)?;
+    check_room(state, &submit)?;
     check_pending(state, ctx.actor, tenant)?;
-    let mut spec = complete_spec(state, submit, tenant)?;
+    let mut spec = complete_spec(state, &submit, tenant)?;
     reservation::check_submission(state, ctx.actor, tenant, &spec)?;
     calendar::check_deadline(state, &spec)?;
     let parents = dependents::judge(state, &submit.spec)?;
@@ -103,7 +103,8 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: &SubmitJob) ->
     let bytes = u64::try_from(submit.body.size()).unwrap_or(u64::MAX);
     state.change_job(ctx, id, |state, ctx| {
         state.jobs.insert(id, Versioned::new(ctx.rev, job));
-        state.bodies.insert(id, submit.body.clone());
+        state.bodies.insert(id, submit.body);
+        state.index.body_bytes = state.index.body_bytes.saturating_add(bytes);
         state.tenants.update(&tenant, |tenant| {
             tenant.live_jobs = tenant.live_jobs.saturating_add(1);
             tenant.body_bytes = tenant.body_bytes.saturating_add(bytes);
@@ -135,8 +136,8 @@ fn check_machines(state: &State, shape: &Shape) -> Result<(), Rejection> {
 
 /// There is only one queue, `default`.
 fn find_queue(state: &State, name: &str) -> Result<QueueId, Rejection> {
-    let mut queues = state.queues.iter();
-    queues.find(|(_, queue)| queue.name == name).map(|(id, _)| *id).ok_or_else(|| {
+    const DEFAULT: QueueId = QueueId(0);
+    state.queues.get(&DEFAULT).filter(|queue| queue.name == name).map(|_| DEFAULT).ok_or_else(|| {
         Rejection::new(Code::QueueUnknown, format!("queue {name:?} does not exist in this tenant, known: default"))
     })
 }
@@ -158,8 +159,7 @@ fn check_pending(state: &State, user: &str, tenant: TenantId) -> Result<(), Reje
 /// Without this limit one user's loop could fill the table of jobs for all.
 fn check_pending_of(state: &State, user: &str, id: TenantId, tenant: &Tenant) -> Result<(), Rejection> {
     let limit = state.most_pending_of_user(tenant);
-    let known = state.index.names.get(&(NameKind::User, user.to_owned()));
-    let pending = known.map_or(0, |user| state.pending_of(id, UserId(*user)));
+    let pending = state.index.user_by_name.get(user).map_or(0, |user| state.pending_of(id, *user));
     if limit == 0 || pending < limit {
         return Ok(());
     }
@@ -233,7 +233,7 @@ fn check_room(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     if jobs >= settings.live_jobs {
         return full(format!("{jobs} jobs are in memory, the limit is {}", settings.live_jobs));
     }
-    let held = state.tenants.iter().fold(0u64, |sum, (_, tenant)| sum.saturating_add(tenant.body_bytes));
+    let held = state.index.body_bytes;
     if held.saturating_add(u64::try_from(body).unwrap_or(u64::MAX)) > settings.bodies_bytes {
         let limit = settings.bodies_bytes;
         return full(format!("the bodies in memory hold {held} bytes, {body} more would pass the limit of {limit}"));

@@ -3,6 +3,8 @@
 
 pub(crate) mod grown;
 
+use bincode::enc::write::Writer;
+use bincode::error::EncodeError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -43,22 +45,29 @@ const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
 /// Appends the bytes of `value` without the fields it gained since the first release.
 pub(crate) fn put<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
-    bincode::serde::encode_into_std_write(value, out, CONFIG)
+    bincode::serde::encode_into_writer(value, Appending(out), CONFIG)
         .expect("records hold only types that bincode can write, and a Vec takes every byte");
+}
+
+/// bincode's own writer for a `Vec` goes through `std::io`, and counts the bytes.
+struct Appending<'a>(&'a mut Vec<u8>);
+
+impl Writer for Appending<'_> {
+    #[inline(always)]
+    fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
 }
 
 /// Reads a value from the beginning of `bytes`. Also returns the number of bytes used.
 pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), CodecError> {
-    take_within::<T, RECORD_LIMIT>(bytes)
+    bincode::serde::decode_from_slice::<T, _>(bytes, CONFIG.with_limit::<RECORD_LIMIT>())
+        .map_err(|err| CodecError::Payload(err.to_string()))
 }
 
 /// Reads a value; all bytes must be used.
 fn take_all<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     let (value, used) = take(bytes)?;
     if used == bytes.len() { Ok(value) } else { Err(CodecError::Trailing(bytes.len() - used)) }
-}
-
-pub(crate) fn take_within<T: DeserializeOwned, const LIMIT: usize>(bytes: &[u8]) -> Result<(T, usize), CodecError> {
-    bincode::serde::decode_from_slice::<T, _>(bytes, CONFIG.with_limit::<LIMIT>())
-        .map_err(|err| CodecError::Payload(err.to_string()))
 }

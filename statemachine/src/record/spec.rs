@@ -334,7 +334,7 @@ impl Body {
 }
 
 /// The container that the ranks run in; the default is none.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Eq, Serialize, Deserialize)]
 pub struct Container {
     /// Its image, such as `docker.io/library/debian:12`; empty = no container.
     pub image: String,
@@ -354,6 +354,16 @@ pub struct Mount {
     pub read_only: bool,
 }
 
+/// Each body that is encoded compares its container with the default. Two empty strings must not reach `memcmp`: with AVX-512
+/// it reads at their address, which is not mapped, and the processor takes as long for that as for thirty other calls.
+impl PartialEq for Container {
+    fn eq(&self, other: &Self) -> bool {
+        let Self { image, mounts, workdir, env } = self;
+        let is_same = |own: &str, other: &str| if own.is_empty() { other.is_empty() } else { own == other };
+        is_same(image, &other.image) && is_same(workdir, &other.workdir) && *mounts == other.mounts && *env == other.env
+    }
+}
+
 impl Container {
     fn size(&self) -> usize {
         let mounts = self.mounts.iter().map(|mount| mount.source.len() + mount.target.len()).sum::<usize>();
@@ -363,4 +373,26 @@ impl Container {
 
 fn bytes_of(env: &BTreeMap<String, String>) -> usize {
     env.iter().map(|(key, value)| key.len() + value.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn containers_that_differ_in_any_field_are_not_equal() {
+        let none = Container::default;
+        let mount = Mount { source: "/a".into(), target: "/b".into(), read_only: false };
+        let all = [
+            none(),
+            Container { image: "a".into(), ..none() },
+            Container { image: "b".into(), ..none() },
+            Container { workdir: "a".into(), ..none() },
+            Container { mounts: vec![mount], ..none() },
+            Container { env: [("a".into(), String::new())].into(), ..none() },
+        ];
+        for (at, one) in all.iter().enumerate() {
+            assert_eq!(all.clone().map(|other| *one == other), std::array::from_fn(|other| other == at), "{one:?}");
+        }
+    }
 }

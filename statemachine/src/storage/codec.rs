@@ -10,16 +10,16 @@
 //! A tail holds the fields that a struct gained since the first release (`grown`). The schema is the feature level that
 //! a binary must know to read the bytes. Among stored values, only the image's head has a schema above the first.
 
-use std::collections::BTreeMap;
+use std::borrow::Cow;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
-use crate::command::{Cmd, Entry};
+use crate::command::{Cmd, Command, Entry};
 use crate::encoding::grown::{self, Tail};
 pub use crate::encoding::{CODEC, CodecError, RECORD_LIMIT};
-use crate::encoding::{LEVEL, put, take, take_within};
+use crate::encoding::{LEVEL, put, take};
 use crate::id::*;
 use crate::record::{Account, NameKey, Period};
 
@@ -29,6 +29,9 @@ pub const SCHEMA: u16 = 1;
 /// Largest encoded entry, in bytes. The proposer packs at most 2 MiB; plans and registrations have lower bounds of their
 /// own.
 pub const ENTRY_LIMIT: usize = 4 << 20;
+
+/// Most commands of an entry, far above what the proposer packs. One of three bytes takes a hundred in memory.
+const COMMANDS_LIMIT: u64 = 1 << 18;
 
 const ENTRY_HEAD: usize = 3;
 const VALUE_HEAD: usize = ENTRY_HEAD + 16;
@@ -139,59 +142,94 @@ pub fn encode_entry_of(head: &EntryHead, cmds: &[EncodedCmd]) -> Vec<u8> {
     out
 }
 
-/// Reads what [`encode_entry`] wrote. Memory use is at most a small multiple of the bytes' length, even for hostile
-/// bytes.
+/// An entry that is ready to be applied.
+pub struct Logged {
+    pub(crate) entry: Entry,
+    /// For each command that has a request id, the [`digest`] of its body.
+    pub(crate) digests: Vec<Option<u128>>,
+}
+
+impl Logged {
+    pub fn entry(&self) -> &Entry {
+        &self.entry
+    }
+}
+
+impl From<Entry> for Logged {
+    fn from(entry: Entry) -> Self {
+        let digests = entry.cmds.iter().map(|cmd| cmd.request.map(|_| digest(&cmd.body))).collect();
+        Self { entry, digests }
+    }
+}
+
+/// Tells a repeated request from another one with the same id: xxh3-128 of the canonical bytes.
+pub(crate) fn digest(command: &Command) -> u128 {
+    let mut bytes = Vec::with_capacity(512);
+    canonical(command, &mut bytes);
+    xxh3_128(&bytes)
+}
+
+/// [`read_entry`] without the digests.
 pub fn decode_entry(bytes: &[u8]) -> Result<Entry, CodecError> {
+    read_entry(bytes).map(|logged| logged.entry)
+}
+
+/// Reads what [`encode_entry`] wrote. Memory use is at most a small multiple of the bytes' length, even for hostile
+/// bytes. A command's body and its tail are its canonical bytes, so its digest needs no new encoding.
+pub fn read_entry(bytes: &[u8]) -> Result<Logged, CodecError> {
     if bytes.len() > ENTRY_LIMIT {
         return Err(CodecError::Long { len: bytes.len(), limit: ENTRY_LIMIT });
     }
-    let (schema, payload) = after_head(bytes, ENTRY_HEAD)?;
-    let (entry, used) = take_within::<Entry, ENTRY_LIMIT>(payload)?;
-    let (entry, of_tails) = match &payload[used..] {
-        [] => (entry, 0),
-        tails => with_tails(payload, tails)?,
-    };
+    let (schema, mut rest) = after_head(bytes, ENTRY_HEAD)?;
+    let ((head, count), _) = next::<(EntryHead, u64)>(&mut rest)?;
+    if count > COMMANDS_LIMIT {
+        return Err(CodecError::Payload(format!("it has {count} commands, the limit is {COMMANDS_LIMIT}")));
+    }
+    let (mut cmds, mut bodies) = (Vec::new(), Vec::new());
+    for _ in 0..count {
+        let ((request, actor), _) = next(&mut rest)?;
+        let (body, released) = next(&mut rest)?;
+        cmds.push(Cmd { request, actor, body });
+        bodies.push(Cow::Borrowed(released));
+    }
+    let mut needs = cmds.iter().map(|cmd| cmd.body.level()).max().unwrap_or(SCHEMA);
+    for (index, tail) in tails(rest)? {
+        let found = usize::try_from(index).ok().and_then(|at| cmds.get_mut(at).zip(bodies.get_mut(at)));
+        let (cmd, body) = found.ok_or_else(|| CodecError::Payload("a tail belongs to no command".to_owned()))?;
+        let ((whole, _), level) = grown::read(&tail, || take(body))?;
+        (cmd.body, needs) = (whole, needs.max(level));
+        *body = Cow::Owned([body, &tail[..]].concat());
+    }
     // Without this check, an entry cut off before its tails would pass for one without tails.
-    let needs = entry.cmds.iter().map(|cmd| cmd.body.level()).max().unwrap_or(SCHEMA).max(of_tails);
     if needs != schema {
         return Err(CodecError::Payload(format!("its commands need schema {needs}, it names {schema}")));
     }
-    Ok(entry)
+    let digests = cmds.iter().zip(&bodies).map(|(cmd, body)| cmd.request.map(|_| xxh3_128(body))).collect();
+    let EntryHead { level, clock_ms, wall_ms, salt } = head;
+    Ok(Logged { entry: Entry { level, clock_ms, wall_ms, salt, cmds }, digests })
 }
 
-/// Decodes an entry with tails. Also returns the highest level of their fields.
-fn with_tails(payload: &[u8], mut tails: &[u8]) -> Result<(Entry, u16), CodecError> {
-    let mut by_index: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
-    while !tails.is_empty() {
-        let (tail, used) = take::<(u64, Vec<u8>)>(tails).map_err(|_| CodecError::Trailing(tails.len()))?;
-        if tail.1.is_empty() || by_index.last_key_value().is_some_and(|(last, _)| *last >= tail.0) {
-            return Err(CodecError::Trailing(tails.len()));
-        }
-        by_index.insert(tail.0, tail.1);
-        tails = &tails[used..];
-    }
-    let ((head, count), mut at) = take::<(EntryHead, u64)>(payload)?;
-    let (mut cmds, mut level) = (Vec::new(), 0);
-    for index in 0..count {
-        let mut decode = || {
-            let (cmd, used) = take::<Cmd>(&payload[at..])?;
-            at += used;
-            Ok(cmd)
-        };
-        cmds.push(match by_index.remove(&index) {
-            None => decode()?,
-            Some(tail) => {
-                let (cmd, of_tail) = grown::read(&tail, decode)?;
-                level = level.max(of_tail);
-                cmd
+/// Takes a value of an entry off the front of `rest`. Also returns its bytes.
+fn next<'a, T: DeserializeOwned>(rest: &mut &'a [u8]) -> Result<(T, &'a [u8]), CodecError> {
+    let (value, used) = take(rest)?;
+    let bytes;
+    (bytes, *rest) = rest.split_at(used);
+    Ok((value, bytes))
+}
+
+/// The tails behind an entry's commands, each with the index of its command.
+fn tails(mut bytes: &[u8]) -> Result<Vec<(u64, Vec<u8>)>, CodecError> {
+    let mut tails: Vec<(u64, Vec<u8>)> = Vec::new();
+    while !bytes.is_empty() {
+        let trailing = CodecError::Trailing(bytes.len());
+        match next::<(u64, Vec<u8>)>(&mut bytes) {
+            Ok(((index, tail), _)) if !tail.is_empty() && tails.last().is_none_or(|(last, _)| *last < index) => {
+                tails.push((index, tail));
             }
-        });
+            _ => return Err(trailing),
+        }
     }
-    if !by_index.is_empty() {
-        return Err(CodecError::Payload("a tail belongs to no command".to_owned()));
-    }
-    let EntryHead { level: needs, clock_ms, wall_ms, salt } = head;
-    Ok((Entry { level: needs, clock_ms, wall_ms, salt, cmds }, level))
+    Ok(tails)
 }
 
 // ------------------------------------------------------------------------------------------------------ stored values
@@ -236,6 +274,35 @@ pub fn open_sealed<'a>(tag: Tag, key: &[u8], bytes: &'a [u8]) -> Result<&'a [u8]
 /// Hash of a record: xxh3-128 over table tag, key bytes and canonical bytes, in this order.
 pub fn hash_row(tag: Tag, key: &[u8], canonical: &[u8]) -> u128 {
     hash_parts([&[tag as u8], key, canonical])
+}
+
+/// Tag, key and canonical bytes of one record after the other, side by side as [`hash_row`] takes them.
+#[derive(Default)]
+pub(crate) struct EncodedRow {
+    bytes: Vec<u8>,
+    key_end: usize,
+}
+
+impl EncodedRow {
+    pub fn set<K: StoredKey, V: Serialize>(&mut self, tag: Tag, key: &K, record: &V) {
+        self.bytes.clear();
+        self.bytes.push(tag as u8);
+        key.put(&mut self.bytes);
+        self.key_end = self.bytes.len();
+        canonical(record, &mut self.bytes);
+    }
+
+    pub fn key(&self) -> &[u8] {
+        &self.bytes[1..self.key_end]
+    }
+
+    pub fn canonical(&self) -> &[u8] {
+        &self.bytes[self.key_end..]
+    }
+
+    pub fn hash(&self) -> u128 {
+        xxh3_128(&self.bytes)
+    }
 }
 
 fn hash_parts<const N: usize>(parts: [&[u8]; N]) -> u128 {
@@ -445,7 +512,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::command::Command;
 
     fn entry() -> Entry {
         let owner = "o".repeat(40);
@@ -469,12 +535,32 @@ mod tests {
         assert_eq!(decode_entry(&vec![1; ENTRY_LIMIT + 1]), Err(long));
     }
 
+    /// Names and bytes of the entries whose format is frozen.
+    fn golden_entries() -> impl Iterator<Item = (&'static str, Vec<u8>)> {
+        let lines = include_str!("../../tests/golden/entries.hex").lines().filter(|line| !line.starts_with('#'));
+        lines.filter_map(|line| line.split_once(' ')).map(|(name, hex)| {
+            let pairs = hex.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).expect("hex"));
+            (name, pairs.map(|pair| u8::from_str_radix(pair, 16).expect("hex")).collect())
+        })
+    }
+
+    /// Replicas of earlier releases encode the body again, and all must store the same digest.
+    #[test]
+    fn the_digest_from_the_log_is_that_of_the_body_for_each_kind_of_command() {
+        let cmds = golden_entries().flat_map(|(_, bytes)| decode_entry(&bytes).expect("it decodes").cmds);
+        let with_and_without =
+            |cmd: Cmd| [Some(RequestId([7; 16])), None].map(|request| Cmd { request, ..cmd.clone() });
+        let entry = Entry { cmds: cmds.flat_map(with_and_without).collect(), ..entry() };
+        let with_tail = entry.cmds.iter().filter(|cmd| !EncodedCmd::new(cmd).tail.bytes.is_empty()).count();
+        assert!(with_tail > 10 && entry.cmds.len() - with_tail > 100, "{with_tail} of {}", entry.cmds.len());
+        let read = read_entry(&encode_entry(&entry)).expect("it decodes");
+        assert_eq!(read.entry, entry);
+        assert_eq!(read.digests, Logged::from(entry).digests);
+    }
+
     #[test]
     fn what_a_command_gained_stands_behind_the_commands_and_is_missed_when_it_is_cut_off() {
-        let golden = include_str!("../../tests/golden/entries.hex");
-        let line = golden.lines().find_map(|line| line.strip_prefix("submit_job.nice ")).expect("a sample");
-        let pairs = line.as_bytes().chunks(2).map(|pair| std::str::from_utf8(pair).expect("hex"));
-        let bytes: Vec<u8> = pairs.map(|pair| u8::from_str_radix(pair, 16).expect("hex")).collect();
+        let (_, bytes) = golden_entries().find(|(name, _)| *name == "submit_job.nice").expect("a sample");
         let entry = decode_entry(&bytes).expect("it decodes");
         let nice = |cmd: &Cmd| match &cmd.body {
             Command::SubmitJob(submit) => submit.spec.nice(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use imbl::Vector;
 
-use super::codec::{self, StoredKey, Tag};
+use super::codec::{self, EncodedRow, StoredKey, Tag};
 use super::error::{At, StorageError};
 use super::pages::{Filler, PAGE, RowReader};
 use super::store::{Batch, Store};
@@ -101,11 +101,10 @@ impl EventPages {
             self.pages.push_back(Page { first, bytes: page.len(), chunks });
         };
         let mut filler = Filler::default();
-        let mut bytes = Vec::with_capacity(256);
+        let mut encoded = EncodedRow::default();
         for event in events {
-            bytes.clear();
-            codec::canonical(event.as_ref(), &mut bytes);
-            filler.push(&EventKey::of(event).bytes(), &bytes, &mut emit);
+            encoded.set(Tag::Event, &EventKey::of(event), event.as_ref());
+            filler.push(encoded.key(), encoded.canonical(), &mut emit);
         }
         filler.finish(&mut emit);
     }

@@ -206,8 +206,7 @@ impl StateImage {
         let mut result = Ok(());
         let mut filler = Filler::default();
         let mut emit = |bound: Vec<u8>, page: &[u8]| {
-            let chunks = batch.put(tag, &bound, page);
-            pages.add(bound, chunks);
+            put_page(pages, &mut batch, tag, bound, page);
             if batch.bytes > BATCH && result.is_ok() {
                 result = self.store.apply(std::mem::take(&mut batch));
             }
@@ -284,39 +283,34 @@ fn put_changed(pages: &mut Pages, tag: Tag, table: &dyn Rows, batch: &mut Batch)
     if table.uncut() == 0 {
         return Ok(());
     }
-    for run in pages.runs(&table.uncut_keys()) {
+    for run in pages.runs(table.uncut_keys()) {
         put_run(pages, run, tag, table, batch)?;
     }
     Ok(())
 }
 
-fn put_run(pages: &mut Pages, mut run: Run, tag: Tag, table: &dyn Rows, batch: &mut Batch) -> Result<(), CodecError> {
-    let mut made: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
-    let mut emit = |bound: Vec<u8>, page: &[u8]| made.push((bound, page.to_vec()));
+fn put_run(pages: &mut Pages, run: Run, tag: Tag, table: &dyn Rows, batch: &mut Batch) -> Result<(), CodecError> {
     let mut filler = Filler::default();
-    table.encode_range(tag, run.from.as_deref(), run.to.as_deref(), &mut |key, bytes| {
-        filler.push(key, bytes, &mut emit);
-    })?;
-    let waiting = filler.waiting();
-    if waiting > 0 && waiting < PAGE / 4 {
-        // A small rest after removals joins the next page.
-        if let Some(next) = run.to.take() {
-            run.to = pages.after(&next);
-            table.encode_range(tag, Some(&next), run.to.as_deref(), &mut |key, bytes| {
-                filler.push(key, bytes, &mut emit);
-            })?;
-        }
+    // The old pages go first: a new one may have the same bound.
+    let mut rewrite = |run: &Run, pages: &mut Pages, filler: &mut Filler| {
+        pages.remove(run).into_iter().for_each(|(bound, chunks)| batch.remove(tag, &bound, chunks));
+        table.encode_range(tag, run.from.as_deref(), run.to.as_deref(), &mut |key, bytes| {
+            filler.push(key, bytes, &mut |bound, page| put_page(pages, batch, tag, bound, page));
+        })
+    };
+    rewrite(&run, pages, &mut filler)?;
+    // A small rest after removals joins the next page.
+    if let Some(next) = run.to.filter(|_| (1..PAGE / 4).contains(&filler.waiting())) {
+        let to = pages.after(&next);
+        rewrite(&Run { from: Some(next), to }, pages, &mut filler)?;
     }
-    filler.finish(&mut emit);
-
-    for (bound, chunks) in pages.remove(&run) {
-        batch.remove(tag, &bound, chunks);
-    }
-    for (bound, page) in made {
-        let chunks = batch.put(tag, &bound, &page);
-        pages.add(bound, chunks);
-    }
+    filler.finish(&mut |bound, page| put_page(pages, batch, tag, bound, page));
     Ok(())
+}
+
+fn put_page(pages: &mut Pages, batch: &mut Batch, tag: Tag, bound: Vec<u8>, page: &[u8]) {
+    let chunks = batch.put(tag, &bound, page);
+    pages.add(bound, chunks);
 }
 
 fn put_head(head: &Head, batch: &mut Batch) {

@@ -88,23 +88,24 @@ impl Pages {
     }
 
     /// The runs that cover all changed keys (given in order), each page in at most one.
-    pub fn runs(&self, changed: &[Vec<u8>]) -> Vec<Run> {
+    pub fn runs(&self, changed: impl Iterator<Item = Vec<u8>>) -> Vec<Run> {
         let mut runs: Vec<Run> = Vec::new();
         for key in changed {
             if let Some(last) = runs.last_mut() {
                 match &last.to {
-                    None => continue,
-                    Some(to) if key < to => continue,
+                    // All further keys are in this run, as most of those of new jobs are.
+                    None => break,
+                    Some(to) if key < *to => continue,
                     Some(to) => {
                         let end = self.after(to);
-                        if end.as_ref().is_none_or(|end| key < end) {
+                        if end.as_ref().is_none_or(|end| key < *end) {
                             last.to = end;
                             continue;
                         }
                     }
                 }
             }
-            runs.push(self.page_of(key));
+            runs.push(self.page_of(&key));
         }
         runs
     }
@@ -144,14 +145,14 @@ impl Pages {
 #[derive(Default)]
 pub(crate) struct Filler {
     bytes: Vec<u8>,
-    /// Start and key of each buffered row.
-    rows: Vec<(usize, Vec<u8>)>,
+    /// Start of each buffered row.
+    rows: Vec<usize>,
 }
 
 impl Filler {
     /// Adds a row; calls `emit` with (bound, rows) of a page that is full.
     pub fn push(&mut self, key: &[u8], canonical: &[u8], emit: &mut dyn FnMut(Vec<u8>, &[u8])) {
-        self.rows.push((self.bytes.len(), key.to_vec()));
+        self.rows.push(self.bytes.len());
         put_row(&mut self.bytes, key, canonical);
         if self.bytes.len() >= 2 * PAGE {
             self.emit_first(PAGE, emit);
@@ -169,18 +170,19 @@ impl Filler {
             self.emit_first(self.bytes.len() / 2, emit);
         }
         if !self.rows.is_empty() {
-            emit(std::mem::take(&mut self.rows[0].1), &self.bytes);
+            self.emit_first(self.bytes.len(), emit);
         }
     }
 
     /// Emits the rows that start below `size` bytes, at least one.
     fn emit_first(&mut self, size: usize, emit: &mut dyn FnMut(Vec<u8>, &[u8])) {
-        let count = self.rows.partition_point(|(start, _)| *start < size);
-        let end = self.rows.get(count).map_or(self.bytes.len(), |(start, _)| *start);
-        emit(std::mem::take(&mut self.rows[0].1), &self.bytes[..end]);
+        let count = self.rows.partition_point(|start| *start < size);
+        let end = self.rows.get(count).copied().unwrap_or(self.bytes.len());
+        let (bound, _) = RowReader(&self.bytes).next().and_then(Result::ok).expect("a row that `push` has put");
+        emit(bound.to_vec(), &self.bytes[..end]);
         self.bytes.drain(..end);
         self.rows.drain(..count);
-        for (start, _) in &mut self.rows {
+        for start in &mut self.rows {
             *start -= end;
         }
     }
@@ -207,7 +209,7 @@ mod tests {
     #[test]
     fn the_runs_of_changed_keys_are_whole_pages_and_neighbours_are_one_run() {
         let table = pages(&[10, 20, 30, 40]);
-        let runs = |changed: &[u8]| table.runs(&changed.iter().copied().map(key).collect::<Vec<_>>());
+        let runs = |changed: &[u8]| table.runs(changed.iter().copied().map(key));
         assert_eq!(runs(&[]), []);
         assert_eq!(runs(&[5]), [run(None, Some(20))]);
         assert_eq!(runs(&[10, 19]), [run(None, Some(20))]);
@@ -215,8 +217,8 @@ mod tests {
         assert_eq!(runs(&[20, 35]), [run(Some(20), Some(40))]);
         assert_eq!(runs(&[5, 35]), [run(None, Some(20)), run(Some(30), Some(40))]);
         assert_eq!(runs(&[40, 90]), [run(Some(40), None)]);
-        assert_eq!(pages(&[]).runs(&[key(3), key(9)]), [run(None, None)]);
-        assert_eq!(pages(&[10]).runs(&[key(3)]), [run(None, None)]);
+        assert_eq!(pages(&[]).runs([key(3), key(9)].into_iter()), [run(None, None)]);
+        assert_eq!(pages(&[10]).runs([key(3)].into_iter()), [run(None, None)]);
     }
 
     #[test]

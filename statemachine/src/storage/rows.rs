@@ -6,7 +6,7 @@ use std::ops::Bound;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::codec::{self, CodecError, StoredKey, Tag};
+use super::codec::{self, CodecError, EncodedRow, StoredKey, Tag};
 use crate::state::State;
 use crate::table::Table;
 
@@ -16,7 +16,7 @@ pub(crate) type EachRow<'a> = &'a mut dyn FnMut(&[u8], &[u8]);
 /// A table without its types.
 pub(crate) trait Rows {
     /// Encoded keys that changed since the last cut, in order.
-    fn uncut_keys(&self) -> Vec<Vec<u8>>;
+    fn uncut_keys(&self) -> Box<dyn Iterator<Item = Vec<u8>> + '_>;
     fn uncut(&self) -> usize;
     fn forget_uncut(&mut self);
     /// Encodes the rows from `from` (or the first) up to, but without, `to` (or to the end), and keeps their hashes.
@@ -30,8 +30,8 @@ pub(crate) trait Rows {
 }
 
 impl<K: StoredKey, V: Clone + Serialize + DeserializeOwned> Rows for Table<K, V> {
-    fn uncut_keys(&self) -> Vec<Vec<u8>> {
-        self.changed_since_cut().map(StoredKey::bytes).collect()
+    fn uncut_keys(&self) -> Box<dyn Iterator<Item = Vec<u8>> + '_> {
+        Box::new(self.changed_since_cut().map(StoredKey::bytes))
     }
 
     fn uncut(&self) -> usize {
@@ -46,16 +46,13 @@ impl<K: StoredKey, V: Clone + Serialize + DeserializeOwned> Rows for Table<K, V>
         let decode = |bytes: &[u8]| K::take(bytes).ok_or(CodecError::Key { tag: tag as u8, len: bytes.len() });
         let from = from.map(decode).transpose()?.map_or(Bound::Unbounded, Bound::Included);
         let to = to.map(decode).transpose()?.map_or(Bound::Unbounded, Bound::Excluded);
-        let (mut key, mut bytes) = (Vec::new(), Vec::new());
-        for (row_key, row) in self.shared_range((from, to)) {
-            key.clear();
-            bytes.clear();
-            row_key.put(&mut key);
-            codec::canonical::<V>(row, &mut bytes);
+        let mut encoded = EncodedRow::default();
+        for (key, row) in self.shared_range((from, to)) {
+            encoded.set::<K, V>(tag, key, row);
             if row.known_hash().is_none() {
-                row.set_hash(codec::hash_row(tag, &key, &bytes));
+                row.set_hash(encoded.hash());
             }
-            each(&key, &bytes);
+            each(encoded.key(), encoded.canonical());
         }
         Ok(())
     }
@@ -68,13 +65,10 @@ impl<K: StoredKey, V: Clone + Serialize + DeserializeOwned> Rows for Table<K, V>
     }
 
     fn digest(&mut self, tag: Tag) -> u128 {
-        let (mut key, mut bytes) = (Vec::new(), Vec::new());
-        self.sum(|row_key, row| {
-            key.clear();
-            bytes.clear();
-            row_key.put(&mut key);
-            codec::canonical(row, &mut bytes);
-            codec::hash_row(tag, &key, &bytes)
+        let mut encoded = EncodedRow::default();
+        self.sum(|key, row| {
+            encoded.set(tag, key, row);
+            encoded.hash()
         })
     }
 
