@@ -5,9 +5,11 @@ use proto::v1::submit_answer::What;
 use proto::{Failure, reason, v1};
 use raft_node::api::Api;
 use raft_node::leader::Board;
+use statemachine::{Cmd, Command};
 use tonic::Request;
 
 use crate::support::Group;
+use crate::world::machine;
 
 fn submission(argv: &[&str]) -> v1::SubmitJobRequest {
     let body = v1::Body { argv: argv.iter().map(|word| (*word).to_owned()).collect(), ..Default::default() };
@@ -51,4 +53,30 @@ async fn each_submission_of_a_call_has_its_own_answer_and_takes_effect_once() {
     assert_eq!(refusal.message, "jobs: 1001 submissions; a call takes at most 1000");
     let in_order: Vec<_> = (3..1_003).map(|id| Ok((id, false))).collect();
     assert_eq!(submit(&api, &many[..1_000]).await.expect("answered"), in_order);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_job_of_a_call_is_told_whether_the_machines_could_ever_run_it() {
+    let group = Group::of(1).await;
+    group.leader().await;
+    let body = Command::RegisterNode(Box::new(machine("gpu1", 1, 2)));
+    group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("registered");
+    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let with_gpus = |gpus_per_rank| {
+        let mut request = submission(&["true"]);
+        request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank, ..Default::default() });
+        request
+    };
+    // No machine can have 999.
+    let jobs = [4, 4, 999, 4, 1, 1, 4, 8].map(with_gpus).into();
+    let reply = api.submit_jobs(Request::new(v1::SubmitJobsRequest { jobs })).await.expect("answered");
+    let told = |answer: v1::SubmitAnswer| match answer.what.expect("an answer") {
+        What::Accepted(reply) => Some(reply.hopeless),
+        What::Refused(_) => None,
+    };
+    let told: Vec<Option<String>> = reply.into_inner().answers.into_iter().map(told).collect();
+    let alone = async |gpus| Some(api.submit_job(Request::new(with_gpus(gpus))).await.ok()?.into_inner().hopeless);
+    let (one, four, eight) = (alone(1).await, alone(4).await, alone(8).await);
+    assert!(one == Some(String::new()) && four != one && eight != four, "{one:?} {four:?} {eight:?}");
+    assert_eq!(told, [&four, &four, &None, &four, &one, &one, &four, &eight].map(Clone::clone));
 }

@@ -48,6 +48,12 @@ impl Question {
     }
 }
 
+/// Whether two jobs that stay in this cluster get the same answer.
+pub fn ask_alike(one: &Job, other: &Job) -> bool {
+    let is_plain = |job: &Job| job.spec.terms.is_none();
+    is_plain(one) && is_plain(other) && one.tenant == other.tenant && one.spec.shape == other.spec.shape
+}
+
 impl Hopeless {
     /// Empty if the job can run, is over, or nothing is known.
     pub fn why(&self, replica: &Replica, Question { job, asked, now }: Question) -> String {

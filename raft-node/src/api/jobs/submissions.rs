@@ -3,9 +3,10 @@
 use proto::{Failure, error, reason, v1};
 use statemachine::command::{Command, SubmitJob};
 use statemachine::record::StoredReply;
-use statemachine::{Cmd, RequestId};
+use statemachine::{Cmd, JobId, RequestId};
 use tonic::Status;
 
+use crate::api::hopeless::ask_alike;
 use crate::api::{Api, requests, spec, status};
 use crate::people::{Person, explained};
 use crate::proposer::{Answer, ProposeError};
@@ -25,7 +26,8 @@ impl Api {
     }
 
     pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {
-        self.submitted(person, self.replica.propose(submission).await)
+        let reply = self.submitted(person, self.replica.propose(submission).await)?;
+        Ok(v1::SubmitJobReply { hopeless: self.hopeless(JobId(reply.job_id)), ..reply })
     }
 
     /// An answer for each request. The whole call fails if repeating it may change one of them.
@@ -54,7 +56,25 @@ impl Api {
             Some(refusal) => Err(refusal),
             None => self.submitted(person, answers.next().unwrap_or(Err(ProposeError::Unknown))),
         };
-        Ok(refusals.into_iter().map(answer).map(told).collect())
+        let mut answers: Vec<_> = refusals.into_iter().map(answer).collect();
+        self.tell_hopeless(answers.iter_mut().flatten().collect());
+        Ok(answers.into_iter().map(told).collect())
+    }
+
+    /// The jobs of one call mostly differ in their commands alone: of those in a row, only the first is asked about.
+    fn tell_hopeless(&self, replies: Vec<&mut v1::SubmitJobReply>) {
+        let are_as_before: Vec<bool> = self.replica.look(|state| {
+            let (jobs, mut last) = (replies.iter().map(|reply| state.jobs.get(&JobId(reply.job_id))), None);
+            let with_last = jobs.map(|job| std::mem::replace(&mut last, job).zip(job));
+            with_last.map(|both| both.is_some_and(|(last, job)| ask_alike(&last.value, &job.value))).collect()
+        });
+        let mut why = String::new();
+        for (reply, is_as_before) in replies.into_iter().zip(are_as_before) {
+            if !is_as_before {
+                why = self.hopeless(JobId(reply.job_id));
+            }
+            reply.hopeless = why.clone();
+        }
     }
 
     fn submitted(&self, person: Option<&Person>, answer: Answer) -> Result<v1::SubmitJobReply, Status> {
@@ -67,7 +87,6 @@ impl Api {
                 job_id: job.0,
                 replayed: committed.replayed,
                 revision: committed.revision,
-                hopeless: self.hopeless(job),
                 sends_mail: self.board.mailer.is_some(),
                 ..Default::default()
             }),
