@@ -1,8 +1,11 @@
 //! The only way into the log: stamps cluster time, wall time and salt, and packs concurrent commands into few entries.
 //!
 //! A command goes out at once while fewer than [`IN_FLIGHT`] entries are under way. Otherwise it waits until one of
-//! them returns, and shares the next entry with all commands that came meanwhile, so no timer ever delays a command.
-//! Callers decide whether to propose, and apply decides what a command does.
+//! them returns, and shares the next entry with all commands that came meanwhile, so no timer gathers commands. Only
+//! an entry that is alone may wait a moment, for the plan that follows from it (`preview`). Callers decide whether to
+//! propose, and apply decides what a command does.
+
+mod preview;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,6 +19,8 @@ use statemachine::storage::codec::{self, EncodedCmd, EntryHead};
 use statemachine::{Cmd, Command, Outcome};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
+pub use self::preview::Preview;
+use self::preview::{Reader, may_start_a_job};
 use crate::clocks::Clocks;
 use crate::leadership::Leadership;
 use crate::raft::Raft;
@@ -80,6 +85,7 @@ struct Waiting {
     term: Option<u64>,
     /// Lowest feature level for the command's entry.
     level: u16,
+    may_start_a_job: bool,
     answer: oneshot::Sender<Answer>,
 }
 
@@ -95,6 +101,7 @@ pub struct Proposer {
     closed: Arc<AtomicBool>,
     /// Commands refused because the image was behind.
     behind: Arc<AtomicU64>,
+    reader: Reader,
     raft: Raft,
 }
 
@@ -107,6 +114,7 @@ pub struct Packer {
     applied: watch::Receiver<Applied>,
     clocks: Clocks,
     window: Arc<Semaphore>,
+    reader: Reader,
     raft: Raft,
 }
 
@@ -129,7 +137,7 @@ impl Proposer {
         obstacles: Obstacles,
     ) -> (Self, Packer) {
         let (sender, queue) = mpsc::channel(QUEUE);
-        let window = Arc::new(Semaphore::new(IN_FLIGHT));
+        let (window, reader) = (Arc::new(Semaphore::new(IN_FLIGHT)), Reader::default());
         let packer = Packer {
             queue,
             held: None,
@@ -137,15 +145,21 @@ impl Proposer {
             applied: applied.clone(),
             clocks,
             window: window.clone(),
+            reader: reader.clone(),
             raft: raft.clone(),
         };
         let (closed, behind) = (Arc::default(), Arc::default());
-        (Self { queue: sender, leadership, obstacles, applied, window, closed, behind, raft }, packer)
+        (Self { queue: sender, leadership, obstacles, applied, window, closed, behind, reader, raft }, packer)
     }
 
     /// Commands refused since the start because the image was behind.
     pub fn refused_behind(&self) -> u64 {
         self.behind.load(Ordering::Relaxed)
+    }
+
+    /// The next small entry that may let a job start, and before which all others are applied.
+    pub fn preview(&self) -> oneshot::Receiver<Preview> {
+        self.reader.wait()
     }
 
     /// Refuses new commands, and waits until those under way have their answers.
@@ -230,7 +244,7 @@ impl Proposer {
 
     fn enqueue(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> Queued {
         let limit = if matches!(cmd.body, Command::Txn(_)) { TXN_BYTES } else { COMMAND_BYTES };
-        let cmd = EncodedCmd::new(&cmd);
+        let (may_start_a_job, cmd) = (may_start_a_job(&cmd.body), EncodedCmd::new(&cmd));
         if cmd.len() > limit {
             return Err(ProposeError::TooLarge { bytes: cmd.len(), limit });
         }
@@ -240,7 +254,7 @@ impl Proposer {
             return Err(ProposeError::LevelTooOld { what, needs, level });
         }
         let (answer, answered) = oneshot::channel();
-        match self.queue.try_send(Waiting { cmd, term, level, answer }) {
+        match self.queue.try_send(Waiting { cmd, term, level, may_start_a_job, answer }) {
             Ok(()) => Ok(answered),
             Err(mpsc::error::TrySendError::Full(_)) => Err(ProposeError::Busy { retry_ms: BUSY_RETRY_MS }),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(ProposeError::Stopped),
@@ -296,7 +310,11 @@ impl Packer {
             let Ok(permit) = self.window.clone().acquire_owned().await else { return };
             // Lets all ready tasks run first, so that calls that arrived in the same packet get into the same entry.
             tokio::task::yield_now().await;
-            let batch = self.fill(first);
+            let mut batch = Vec::new();
+            self.fill(&mut batch, first);
+            if let Some(next) = self.show(&batch).await {
+                self.fill(&mut batch, next);
+            }
             // Cloned, so that the channel is not locked while this task waits.
             let leadership = self.leadership.borrow().clone();
             let term = leadership.as_ref().map(|leadership| leadership.term);
@@ -305,17 +323,38 @@ impl Packer {
                 .partition(|waiting| term.is_some() && waiting.term.is_none_or(|only| Some(only) == term));
             refuse(late, &ProposeError::NotLeader(leader_hint(&self.raft)));
             if let Some(leadership) = leadership.filter(|_| !batch.is_empty()) {
-                let level = batch.iter().map(|waiting| waiting.level).max().unwrap_or_default();
-                let head = stamp(&leadership, &self.clocks, level.max(self.applied.borrow().level));
+                let head = stamp(&leadership, &self.clocks, self.level_of(&batch));
                 drop(tokio::spawn(propose(self.raft.clone(), leadership, head, batch, permit)));
             }
         }
     }
 
-    /// Takes further waiting commands, up to the limits of an entry.
-    fn fill(&mut self, first: Waiting) -> Vec<Waiting> {
-        let mut bytes = 0;
-        let mut batch = Vec::new();
+    fn level_of(&self, batch: &[Waiting]) -> u16 {
+        batch.iter().map(|waiting| waiting.level).fold(self.applied.borrow().level, u16::max)
+    }
+
+    /// Offers a preview of the entry of these commands. Returns the first command that comes while the entry waits.
+    async fn show(&mut self, batch: &[Waiting]) -> Option<Waiting> {
+        let is_alone = self.window.available_permits() == IN_FLIGHT - 1 && self.held.is_none();
+        if !is_alone || !batch.iter().any(|waiting| waiting.may_start_a_job) {
+            return None;
+        }
+        let leadership = self.leadership.borrow().clone()?;
+        let (clocks, level) = (&self.clocks, self.level_of(batch));
+        let entry = || {
+            let cmds: Vec<EncodedCmd> = batch.iter().map(|waiting| waiting.cmd.clone()).collect();
+            codec::encode_entry_of(&stamp(&leadership, clocks, level), &cmds)
+        };
+        tokio::select! {
+            biased;
+            next = self.queue.recv() => next,
+            () = self.reader.show((batch.len(), bytes_of(batch)), entry) => None,
+        }
+    }
+
+    /// Adds `first` and further waiting commands, up to the limits of an entry.
+    fn fill(&mut self, batch: &mut Vec<Waiting>, first: Waiting) {
+        let mut bytes = bytes_of(batch);
         let mut next = Some(first);
         while batch.len() < ENTRY_COMMANDS && bytes < ENTRY_BYTES {
             let Some(next) = next.take().or_else(|| self.queue.try_recv().ok()) else { break };
@@ -330,8 +369,13 @@ impl Packer {
             }
             batch.push(next);
         }
-        batch
+        // The entry was full before.
+        self.held = self.held.take().or(next);
     }
+}
+
+fn bytes_of(batch: &[Waiting]) -> usize {
+    batch.iter().map(|waiting| waiting.cmd.len()).sum()
 }
 
 fn refuse(batch: Vec<Waiting>, err: &ProposeError) {

@@ -14,6 +14,7 @@ mod log_power_cut;
 mod pages;
 mod passes;
 mod places;
+mod previews;
 mod recovery;
 mod relay;
 mod released;

@@ -1,5 +1,7 @@
 //! The planning loop: wakes when a change could let a job start, plans on an O(1) snapshot, and proposes the plan.
 //! Policy never runs inside apply, so a slow plan can't stall the log; apply checks every placement again.
+//!
+//! While few jobs wait, it also plans on the preview of an entry, and the plan then travels in that entry.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -15,6 +17,7 @@ use super::pace::Pace;
 use super::replan::Settled;
 use super::times::Times;
 use super::{Kept, LeaderContext};
+use crate::proposer::Preview;
 use crate::replica::Applied;
 
 /// While changes go on, those within this time share one cycle.
@@ -24,6 +27,10 @@ const COALESCE: Duration = Duration::from_millis(2);
 const REST: u32 = 3;
 /// A new cycle begins after this time even without a change: a node may have gone silent.
 const IDLE: Duration = Duration::from_secs(2);
+/// Entries wait for their plans only after a cycle of at most so many steps, about a millisecond, and with at most so
+/// many jobs in the queue.
+const QUICK_STEPS: u64 = 4_096;
+const FEW_JOBS: usize = 64;
 
 pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Times>) {
     let mut applied = context.replica.applied();
@@ -34,29 +41,35 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
     // The first cycle goes on with what the last leader had planned.
     let mut is_new = true;
     let mut pace = Pace::of(COALESCE);
+    // Nothing more can start before a change.
+    let mut waits = false;
+    let mut is_quick = false;
     loop {
-        pace.wait().await;
-        // Marked before the look, so that a later change wakes the loop again.
-        applied.mark_unchanged();
-        match look(&context, &mut settled) {
-            Look::Empty => {
-                // What users had running when the last job left the queue says nothing of the next one.
-                limits.memory = Arc::default();
-                context.set_planned(Arc::default());
-                if applied.changed().await.is_err() {
-                    return;
+        let takes_preview = is_quick && context.replica.look(|state| state.index.queue.len() <= FEW_JOBS);
+        let woken = if waits { wait(&context, &mut applied, takes_preview).await } else { Woken::Change };
+        waits = true;
+        let (state, preview) = match woken {
+            Woken::End => return,
+            Woken::Preview(preview) => match preview.applied_to(context.replica.state()) {
+                Some(state) if !state.index.queue.is_empty() => (state, Some(preview)),
+                _ => continue,
+            },
+            Woken::Change => {
+                pace.wait().await;
+                // Marked before the look, so that a later change wakes the loop again.
+                applied.mark_unchanged();
+                match look(&context, &mut settled) {
+                    Look::Empty => {
+                        // What users had running when the last job left the queue says nothing of the next one.
+                        limits.memory = Arc::default();
+                        context.set_planned(Arc::default());
+                        continue;
+                    }
+                    Look::Settled => continue,
+                    Look::Plan => (context.replica.state_now(Some(&context.leadership)), None),
                 }
-                continue;
             }
-            Look::Settled => {
-                if !changed(&context, &mut applied).await {
-                    return;
-                }
-                continue;
-            }
-            Look::Plan => {}
-        }
-        let state = context.replica.state_now(Some(&context.leadership));
+        };
         let unheard = context.unusable(&state);
         let began = Instant::now();
         let mut within = limits.clone();
@@ -74,14 +87,16 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
         let took = began.elapsed();
         let Ok((plan, kept, nothing_more, memory)) = planned else {
             tracing::error!("the planner panicked; it begins anew with an empty cache");
-            cache = Cache::default();
+            (cache, waits, is_quick) = (Cache::default(), false, false);
             tokio::time::sleep(IDLE).await;
             continue;
         };
         times.note(took);
         pace.owe(took * REST);
         cache = kept;
-        settled = nothing_more;
+        // The real entry may have other revisions than its preview.
+        settled = nothing_more.filter(|_| preview.is_none());
+        is_quick = plan.steps <= QUICK_STEPS && !plan.unfinished;
         limits.memory = memory.clone();
         context.set_planned(memory);
         let unfinished = plan.unfinished;
@@ -91,9 +106,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
         // jobs behind many blocked ones get their turn. A cycle that reached its limit of placements begins again at
         // the front.
         limits.after = if unfinished && (placed == 0 || plan.steps >= limits.steps) { plan.reached } else { None };
-        if placed == 0 && !unfinished && !changed(&context, &mut applied).await {
-            return;
-        }
+        waits = placed == 0 && !unfinished;
     }
 }
 
@@ -121,12 +134,22 @@ fn look(context: &LeaderContext, settled: &mut Option<Settled>) -> Look {
     })
 }
 
-/// Waits for a change that may matter to the plan; false when the replica stops.
-async fn changed(context: &LeaderContext, applied: &mut watch::Receiver<Applied>) -> bool {
+enum Woken {
+    Change,
+    Preview(Preview),
+    /// The replica stops.
+    End,
+}
+
+/// Waits for a change that may matter to the plan.
+async fn wait(context: &LeaderContext, applied: &mut watch::Receiver<Applied>, takes_preview: bool) -> Woken {
+    let preview = async { if takes_preview { context.replica.proposer().preview().await.ok() } else { None } };
     tokio::select! {
-        changed = applied.changed() => changed.is_ok(),
-        () = context.heard.notified() => true,
-        () = tokio::time::sleep(IDLE) => true,
+        biased;
+        changed = applied.changed() => if changed.is_ok() { Woken::Change } else { Woken::End },
+        () = context.heard.notified() => Woken::Change,
+        Some(preview) = preview => Woken::Preview(preview),
+        () = tokio::time::sleep(IDLE) => Woken::Change,
     }
 }
 
