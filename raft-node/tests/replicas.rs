@@ -15,6 +15,7 @@ mod pages;
 mod passes;
 mod places;
 mod previews;
+mod reads;
 mod recovery;
 mod relay;
 mod released;

@@ -308,6 +308,8 @@ pub struct Wire {
     pub addr: SocketAddr,
     cut: tokio::sync::watch::Sender<bool>,
     narrow: Arc<AtomicBool>,
+    holds_requests: tokio::sync::watch::Sender<bool>,
+    holds_answers: tokio::sync::watch::Sender<bool>,
     _task: JoinHandle<()>,
 }
 
@@ -318,24 +320,27 @@ impl Wire {
         let (cut, is_cut) = tokio::sync::watch::channel(false);
         let narrow = Arc::new(AtomicBool::new(false));
         let is_narrow = narrow.clone();
+        let (holds_requests, requests_held) = tokio::sync::watch::channel(false);
+        let (holds_answers, answers_held) = tokio::sync::watch::channel(false);
         let task = tokio::spawn(async move {
             while let Ok((mut near, _)) = listener.accept().await {
                 let (mut is_cut, is_narrow) = (is_cut.clone(), is_narrow.clone());
+                let (requests_held, answers_held) = (requests_held.clone(), answers_held.clone());
                 tokio::spawn(async move {
                     if *is_cut.borrow() {
                         return;
                     }
                     let Ok(mut far) = tokio::net::TcpStream::connect(to).await else { return };
-                    let ((near_read, mut near_write), (mut far_read, far_write)) = (near.split(), far.split());
+                    let ((near_read, near_write), (far_read, far_write)) = (near.split(), far.split());
                     tokio::select! {
-                        _ = carry(near_read, far_write, &is_narrow) => {}
-                        _ = tokio::io::copy(&mut far_read, &mut near_write) => {}
+                        _ = carry(near_read, far_write, Some(&is_narrow), requests_held) => {}
+                        _ = carry(far_read, near_write, None, answers_held) => {}
                         _ = is_cut.wait_for(|cut| *cut) => {}
                     }
                 });
             }
         });
-        Self { addr, cut, narrow, _task: task }
+        Self { addr, cut, narrow, holds_requests, holds_answers, _task: task }
     }
 
     /// While it is narrow, a connection that has something large to carry gets no further.
@@ -346,12 +351,22 @@ impl Wire {
     pub fn cut(&self, cut: bool) {
         self.cut.send_replace(cut);
     }
+
+    /// What is held arrives once it is let go.
+    pub fn hold_requests(&self, hold: bool) {
+        self.holds_requests.send_replace(hold);
+    }
+
+    pub fn hold_answers(&self, hold: bool) {
+        self.holds_answers.send_replace(hold);
+    }
 }
 
 async fn carry(
     mut from: tokio::net::tcp::ReadHalf<'_>,
     mut to: tokio::net::tcp::WriteHalf<'_>,
-    narrow: &AtomicBool,
+    narrow: Option<&AtomicBool>,
+    mut held: tokio::sync::watch::Receiver<bool>,
 ) -> std::io::Result<()> {
     const LARGE: usize = 4_096;
     let mut bytes = vec![0; 64 << 10];
@@ -360,9 +375,10 @@ async fn carry(
         if read == 0 {
             return Ok(());
         }
-        while read > LARGE && narrow.load(Ordering::Relaxed) {
+        while read > LARGE && narrow.is_some_and(|narrow| narrow.load(Ordering::Relaxed)) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
+        let _ = held.wait_for(|held| !held).await;
         to.write_all(&bytes[..read]).await?;
     }
 }
