@@ -14,10 +14,13 @@ use tokio::sync::{Notify, oneshot, watch};
 use crate::raft::Raft;
 use crate::raft::machine::Applied;
 use crate::raft::pool::Pool;
+use crate::raft::settings::ELECTION_MAX_MS;
 use crate::raft::types::Peer;
 
 /// How long a reader waits for a round, and then for apply to reach its index.
 const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a round waits for its own answers: as long as openraft does for its.
+const ROLL_CALL: Duration = Duration::from_millis(ELECTION_MAX_MS);
 /// Readers that may wait at once; each costs ~100 bytes.
 const WAITING: usize = 65_536;
 
@@ -101,7 +104,7 @@ impl Reads {
 
     /// Answers readers until dropped.
     pub async fn serve(self, raft: Raft, pool: Pool) {
-        let leader_round = || leader_round(&raft);
+        let leader_round = || leader_round(&raft, &pool);
         let any_round = || any_round(&raft, &pool);
         futures::future::join(self.here.serve(leader_round), self.anywhere.serve(any_round)).await;
     }
@@ -139,13 +142,20 @@ pub fn behind_quorum_check() -> bool {
 }
 
 /// One quorum check of this replica as the leader.
-async fn leader_round(raft: &Raft) -> Result<u64, ReadError> {
-    match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
-        Ok(linearizer) => Ok(linearizer.read_log_id().index()),
-        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(ReadError::NoLeader),
-        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ReadError::NoQuorum),
-        Err(RaftError::Fatal(_)) => Err(ReadError::Stopped),
-    }
+async fn leader_round(raft: &Raft, pool: &Pool) -> Result<u64, ReadError> {
+    let round = pool.roll_call.begin();
+    let read_at = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+        Ok(linearizer) => *linearizer.read_log_id().log_id(),
+        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => return Err(ReadError::NoLeader),
+        Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => return Err(ReadError::NoQuorum),
+        Err(RaftError::Fatal(_)) => return Err(ReadError::Stopped),
+    };
+    // openraft has sent heartbeats for this read, but may have counted older answers.
+    let members = raft.metrics().borrow_watched().membership_config.clone();
+    let voters = members.membership().get_joint_config();
+    let majority = pool.roll_call.majority(read_at.leader_id, round, voters);
+    tokio::time::timeout(ROLL_CALL, majority).await.map_err(|_| ReadError::NoQuorum)?;
+    Ok(read_at.index)
 }
 
 /// Asks the leader, which may be this replica, for a read index.
@@ -157,7 +167,7 @@ async fn any_round(raft: &Raft, pool: &Pool) -> Result<u64, ReadError> {
         (leader, metrics.membership_config.membership().get_node(&leader).cloned())
     };
     if leader == *raft.node_id() {
-        return leader_round(raft).await;
+        return leader_round(raft, pool).await;
     }
     let peer = peer.ok_or(ReadError::NoLeader)?;
     pool.read_index(leader, &peer).await.map_err(|status| {

@@ -18,6 +18,7 @@ pub mod network;
 pub mod parts;
 pub mod pool;
 mod replay;
+pub mod roll_call;
 pub mod service;
 pub mod settings;
 pub mod shut;

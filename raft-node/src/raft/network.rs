@@ -12,8 +12,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use proto::v1::{MissingFilesRequest, PeerBytes};
 use tokio::sync::watch;
@@ -22,6 +22,7 @@ use tonic::{Code, Status};
 use super::ballot::VOTE;
 use super::parts::snapshot_parts;
 use super::pool::{CONNECT, Client, Lane, Pool, READ_INDEX, SNAPSHOT, locked, within};
+use super::roll_call::Asked;
 use super::types::{Peer, Snapshot, SnapshotFiles, TypeConfig, Vote};
 use super::wire::{self, AppendAnswer, SnapshotHeader, Wire, WireError};
 use crate::log::LogReader;
@@ -151,28 +152,28 @@ fn unreadable(err: WireError) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&err))
 }
 
-/// The unanswered requests of one stream, oldest first: their sizes, and when their answers are due.
+/// The unanswered requests of one stream, oldest first: their sizes, when their answers are due, and when they were sent.
 #[derive(Default)]
 struct Outstanding {
-    requests: VecDeque<(usize, Instant)>,
+    requests: VecDeque<(usize, Instant, Asked)>,
     bytes: usize,
 }
 
 impl Outstanding {
-    fn sent(&mut self, bytes: usize, now: Instant) {
+    fn sent(&mut self, bytes: usize, now: Instant, asked: Asked) {
         self.bytes += bytes;
         let on_the_way = Duration::from_secs_f64(self.bytes as f64 / f64::from(SLOWEST));
-        self.requests.push_back((bytes, now + APPEND_STALL + on_the_way));
+        self.requests.push_back((bytes, now + APPEND_STALL + on_the_way, asked));
     }
 
-    fn answered(&mut self) {
-        if let Some((bytes, _)) = self.requests.pop_front() {
-            self.bytes -= bytes;
-        }
+    fn answered(&mut self) -> Option<Asked> {
+        let (bytes, _, asked) = self.requests.pop_front()?;
+        self.bytes -= bytes;
+        Some(asked)
     }
 
     fn due(&self) -> Option<Instant> {
-        self.requests.front().map(|(_, due)| *due)
+        self.requests.front().map(|(_, due, _)| *due)
     }
 }
 
@@ -221,28 +222,35 @@ impl RaftNetworkV2<TypeConfig> for Link {
             };
             let input = input.take_while(move |request| std::future::ready(!ends(request)));
             let mut client = self.client(self.lane)?;
+            let input = futures::stream::once(async { first }).chain(input);
+            let (me, to, roll_call) = (self.pool.me(), self.to, self.pool.roll_call.clone());
             #[cfg(feature = "planted")]
             if planted::planted(planted::Bug::AckBeforeQuorum) {
-                return Ok(sent_is_stored(client, futures::stream::once(async { first }).chain(input)));
+                let input = input.inspect(move |request| roll_call.hear(to, roll_call.ask(request.vote.leader_id)));
+                return Ok(sent_is_stored(client, input));
             }
             let outstanding = Arc::new(Mutex::new(Outstanding::default()));
             let sent = outstanding.clone();
-            let requests = futures::stream::once(async { first }).chain(input).map(move |request| {
+            let requests = input.map(move |request| {
                 let message = wire::seal(&request);
-                locked(&sent).sent(message.data.len(), Instant::now());
+                locked(&sent).sent(message.data.len(), Instant::now(), roll_call.ask(request.vote.leader_id));
                 message
             });
             let answers = within(STREAM_OPENS, client.append(requests))
                 .await
                 .map_err(|status| self.failed(RPCTypes::AppendEntries, STREAM_OPENS, status))?
                 .into_inner();
-            let (me, to) = (self.pool.me(), self.to);
+            let roll_call = &self.pool.roll_call;
             let answers = futures::stream::unfold(Some((answers, outstanding)), move |state| async move {
                 let (mut answers, outstanding) = state?;
                 match next_answer(&mut answers, &outstanding).await {
                     Ok(None) => None,
                     Ok(Some(bytes)) => match decoded::<AppendAnswer>(bytes) {
                         Ok(AppendAnswer(answer)) => {
+                            let follows = !matches!(answer, Err(StreamAppendError::HigherVote(_)));
+                            if let Some(asked) = locked(&outstanding).answered().filter(|_| follows) {
+                                roll_call.hear(to, asked);
+                            }
                             let goes_on = answer.is_ok();
                             Some((Ok(answer), goes_on.then_some((answers, outstanding))))
                         }
@@ -372,10 +380,7 @@ async fn next_answer(
         let due = locked(outstanding).due();
         let wait = due.map_or(APPEND_STALL, |due| due.saturating_duration_since(Instant::now()));
         match tokio::time::timeout(wait, answers.message()).await {
-            Ok(answer) => {
-                locked(outstanding).answered();
-                return answer;
-            }
+            Ok(answer) => return answer,
             Err(_) if due.is_some() => {
                 let bytes = locked(outstanding).bytes;
                 return Err(Status::deadline_exceeded(format!(

@@ -1,4 +1,6 @@
 use super::*;
+use crate::raft::roll_call::RollCall;
+use crate::raft::types::LeaderId;
 
 #[tokio::test]
 async fn a_transfer_may_take_any_time_while_it_moves() {
@@ -20,13 +22,14 @@ async fn a_transfer_may_take_any_time_while_it_moves() {
 #[test]
 fn an_append_has_the_time_that_the_bytes_before_it_take() {
     let (now, mut outstanding) = (Instant::now(), Outstanding::default());
+    let asked = RollCall::default().ask(LeaderId { term: 1, node_id: 1 });
     assert_eq!(outstanding.due(), None);
-    outstanding.sent(100 * SLOWEST as usize, now);
-    outstanding.sent(SLOWEST as usize, now);
+    outstanding.sent(100 * SLOWEST as usize, now, asked);
+    outstanding.sent(SLOWEST as usize, now, asked);
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL + Duration::from_secs(100)));
     outstanding.answered();
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL + Duration::from_secs(101)));
     outstanding.answered();
-    outstanding.sent(0, now);
+    outstanding.sent(0, now, asked);
     assert_eq!(outstanding.due(), Some(now + APPEND_STALL));
 }

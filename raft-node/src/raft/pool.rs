@@ -30,6 +30,7 @@ use trust::Tls;
 
 use super::ballot::Ballot;
 use super::book::Book;
+use super::roll_call::RollCall;
 use super::types::{Peer, StoredMembership};
 use super::wire;
 use crate::sockets;
@@ -125,6 +126,7 @@ pub struct Pool {
     /// While set, this replica sends neither entries nor heartbeats, so that the others elect a leader.
     pub(super) silent: Arc<AtomicBool>,
     pub ballot: Ballot,
+    pub roll_call: RollCall,
     /// `None` in an open cluster.
     tls: Option<Tls>,
     /// Serves all connections, whichever task asks for one first: a busy API must not delay heartbeats.
@@ -153,6 +155,7 @@ impl Pool {
             strangers: Arc::default(),
             silent: Arc::default(),
             ballot: Ballot::default(),
+            roll_call: RollCall::default(),
             tls,
             runtime: Handle::current(),
         }
