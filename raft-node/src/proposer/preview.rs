@@ -17,7 +17,7 @@ const WAIT: Duration = Duration::from_millis(2);
 const COMMANDS: usize = 16;
 const BYTES: usize = 16 << 10;
 
-/// An entry that waits until another command comes, until this is dropped, or for [`WAIT`].
+/// An entry that waits until another command comes, until this is dropped, or for `WAIT`.
 pub struct Preview {
     entry: Vec<u8>,
     _holds: oneshot::Sender<()>,
