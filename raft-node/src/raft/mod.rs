@@ -7,6 +7,7 @@ pub mod ballot;
 mod bell;
 pub mod book;
 pub mod build;
+mod commits;
 pub mod copy;
 pub mod fetch;
 pub mod image;

@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::ballot::VOTE;
+use super::commits::with_next_entries;
 use super::parts::snapshot_parts;
 use super::pool::{CONNECT, Client, Lane, Pool, READ_INDEX, SNAPSHOT, locked, within};
 use super::roll_call::Asked;
@@ -220,7 +221,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let Some(first) = first.filter(|request| !ends(request)) else {
                 return Ok(futures::stream::empty().boxed());
             };
-            let input = input.take_while(move |request| std::future::ready(!ends(request)));
+            let input = with_next_entries(input.take_while(move |request| std::future::ready(!ends(request))));
             let mut client = self.client(self.lane)?;
             let input = futures::stream::once(async { first }).chain(input);
             let (me, to, roll_call) = (self.pool.me(), self.to, self.pool.roll_call.clone());
