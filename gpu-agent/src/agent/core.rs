@@ -267,9 +267,7 @@ impl Core {
             wake = wake.min(self.next_beat).min(self.unheard_since.map_or(wake, |since| since + self.patience() + 1));
         }
         if self.serves() {
-            if self.reporting.is_empty() && self.parts.values().any(|part| !part.due().is_empty()) {
-                wake = wake.min(self.report_retry.at);
-            }
+            wake = wake.min(self.report_at().unwrap_or(wake));
             if self.fetching.is_empty() && self.fetch_retry.at > now {
                 wake = wake.min(self.fetch_retry.at);
             }
@@ -672,16 +670,23 @@ impl Core {
         shortest.map_or(most, |ttl_ms| (ttl_ms / SILENT_SHARE).saturating_mul(1 << self.silences.min(16)).min(most))
     }
 
+    /// When the next report is due; `None` = one is under way, or there are no news.
+    fn report_at(&self) -> Option<u64> {
+        if !self.reporting.is_empty() {
+            return None;
+        }
+        let (earliest, due) = (self.report_retry.at, || self.parts.values().filter_map(Part::due_at));
+        if due().any(|at| at <= earliest) { Some(earliest) } else { due().min() }
+    }
+
     fn report(&mut self, now: u64, actions: &mut Vec<Action>) {
-        if !self.reporting.is_empty() || now < self.report_retry.at {
+        if now < self.report_retry.at || self.report_at().is_none_or(|at| now < at) {
             return;
         }
         let due = |(token, part): (&u64, &Part)| part.due().into_iter().map(|say| (*token, say)).collect::<Vec<_>>();
         self.reporting = self.parts.iter().flat_map(due).collect();
-        if !self.reporting.is_empty() {
-            self.reporting_epoch = self.epoch;
-            let items = self.reporting.iter().map(|(token, say)| self.parts[token].item(*token, say, now)).collect();
-            actions.push(Action::Report(items));
-        }
+        self.reporting_epoch = self.epoch;
+        let items = self.reporting.iter().map(|(token, say)| self.parts[token].item(*token, say, now)).collect();
+        actions.push(Action::Report(items));
     }
 }

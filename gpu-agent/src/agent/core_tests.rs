@@ -570,3 +570,25 @@ fn registering_waits_between_tries() {
     assert!(wake > 10);
     assert!(registers(&core.step(Event::Tick, wake)).is_some());
 }
+
+#[test]
+fn the_start_of_a_task_waits_a_moment_for_its_end() {
+    let started = |array_job_id| {
+        let mut core = core();
+        core.step(desired(1, vec![v1::DesiredLease { array_job_id, ..lease(7) }]), 1_100);
+        core.step(Event::Bodies(vec![body(7)]), 1_100);
+        let told = items(&core.step(Event::Launched { token: 7, port: 1, ranks: vec![Rank::Started] }, 1_200));
+        (core, told.len())
+    };
+    assert_eq!(started(0).1, 1, "that of a job is told at once");
+
+    let (mut brief, told) = started(5);
+    assert_eq!(told, 0);
+    let told = items(&brief.step(Event::Rank { token: 7, local: 0, rank: ended(0) }, 1_202));
+    let told: Vec<_> = told.into_iter().filter_map(|item| item.what).collect();
+    assert!(matches!(told[..], [report_item::What::Started(_), report_item::What::Exited(_)]), "{told:?}");
+
+    let (mut long, _) = started(5);
+    assert_eq!(long.next_wake(1_200), 1_210);
+    assert_eq!([1_209, 1_210].map(|now| items(&long.step(Event::Tick, now)).len()), [0, 1]);
+}

@@ -72,6 +72,9 @@ impl Rank {
     }
 }
 
+/// How long the start of an array's task waits to be told with its end: one entry of the cluster's log then does for both.
+const BRIEF_MS: u64 = 10;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Told {
     fetching: bool,
@@ -122,6 +125,8 @@ pub struct Part {
     lacks: Option<String>,
     /// The image of its container is not here yet.
     fetches: bool,
+    /// It is a task of an array.
+    is_task: bool,
     /// When the last rank started, in ms of CLOCK_BOOTTIME; 0 = not yet, or before this agent.
     started_at: u64,
     on_gpus: OnGpus,
@@ -155,6 +160,7 @@ impl Part {
             apart: None,
             lacks: None,
             fetches: false,
+            is_task: lease.array_job_id != 0,
             started_at: 0,
             on_gpus: OnGpus::default(),
             told: Told::default(),
@@ -324,6 +330,15 @@ impl Part {
             says.push(Say::Released);
         }
         says
+    }
+
+    /// From when on its news are worth a report of their own; `None` = it has none.
+    pub fn due_at(&self) -> Option<u64> {
+        match self.due()[..] {
+            [] => None,
+            [Say::Started { .. }] if self.is_task => Some(self.started_at + BRIEF_MS),
+            _ => Some(0),
+        }
     }
 
     /// The leader recorded the report, or refused it for good.
