@@ -247,7 +247,8 @@ mod tests {
         assert!(refused(8).contains("submitted without"));
         let reader = inputs.make(8).unwrap();
         let page = attempts.rank_dir(8, 0).join(record::CONTROL);
-        let control = Control::create(&page, 0, false).unwrap();
+        Control::create(&page, 0, false).unwrap();
+        let control = Control::open(&page).unwrap();
         let closing = tokio::spawn(inputs.clone().close_unclaimed(8));
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert!(!closing.is_finished(), "behind the barrier it has time");

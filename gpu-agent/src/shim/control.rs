@@ -90,16 +90,14 @@ unsafe impl Sync for Control {}
 impl Control {
     /// Makes a new page with its first deadline (ms of CLOCK_BOOTTIME). Writes all its blocks, so that a full disk is
     /// an error here and not a SIGBUS later.
-    pub fn create(path: &Path, deadline: u64, go: bool) -> io::Result<Self> {
-        let mut file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+    pub fn create(path: &Path, deadline: u64, go: bool) -> io::Result<()> {
         let mut bytes = [0; BYTES];
-        bytes[offset_of!(Page, held)..][..UNIQUE].copy_from_slice(&unique());
-        file.write_all(&bytes)?;
-        let control = Self::map(&file)?;
-        control.page().deadline.store(deadline, Ordering::Relaxed);
-        control.page().go.store(u64::from(go), Ordering::Relaxed);
-        control.page().magic.store(MAGIC, Ordering::Release);
-        Ok(control)
+        let mut put = |at: usize, field: &[u8]| bytes[at..][..field.len()].copy_from_slice(field);
+        put(offset_of!(Page, magic), &MAGIC.to_ne_bytes());
+        put(offset_of!(Page, deadline), &deadline.to_ne_bytes());
+        put(offset_of!(Page, go), &u64::from(go).to_ne_bytes());
+        put(offset_of!(Page, held), &unique());
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?.write_all(&bytes)
     }
 
     pub fn open(path: &Path) -> io::Result<Self> {
@@ -234,7 +232,8 @@ mod tests {
     fn two_mappings_see_each_other_and_a_deadline_never_moves_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("control");
-        let agent = Control::create(&path, 100, false).unwrap();
+        Control::create(&path, 100, false).unwrap();
+        let agent = Control::open(&path).unwrap();
         let shim = Control::open(&path).unwrap();
         agent.extend(500);
         agent.extend(300);
