@@ -3,18 +3,21 @@
 //! processes would outlive its end. A thread could not be ended alone; a process can, and frees the others.
 
 use std::ffi::OsString;
-use std::io::{self, Write};
+use std::io::{self, BufRead, Write};
 use std::os::fd::AsFd;
+use std::os::unix::net;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use nix::sys::prctl;
 use nix::sys::signal::{SigHandler, Signal, signal};
+use nix::unistd::alarm;
 use proto::{Message, v1};
-use rustix::pipe::{PipeFlags, pipe_with};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::unix::pipe;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::UnixStream;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
@@ -31,6 +34,8 @@ use crate::shim::{LOOK, place};
 
 /// Processes that look at a time.
 const PROCESSES: usize = 64;
+/// How long one waits for its next question. Its fork costs ten times as much as a look, which counts when tasks follow each other faster.
+const STAYS: Duration = Duration::from_millis(100);
 
 /// Where the file system of the job's directory is mounted, or the first thing that is missing.
 pub type Found = Result<Option<PathBuf>, Lack>;
@@ -47,35 +52,79 @@ pub struct Question {
     pub body: Vec<u8>,
 }
 
-/// `patience`: how long the look may take.
-pub async fn ask(forker: &Forker, question: &Question, patience: Duration) -> Answer<Found> {
-    static FREE: Semaphore = Semaphore::const_new(PROCESSES);
-    let Ok(Ok(_permit)) = timeout(patience, FREE.acquire()).await else { return Answer::Unasked };
-    match timeout(patience, answer(forker, question, patience)).await {
-        Ok(Ok(found)) => Answer::Found(found),
-        Ok(Err(error)) => {
-            tracing::debug!(%error, "what a job needs was not looked for");
-            Answer::Unasked
+/// The way to a process that looks. Each question and each answer is a line of JSON.
+type Link = BufReader<UnixStream>;
+
+/// Makes the processes, and knows the one that has answered last.
+pub struct Lookers {
+    forker: Forker,
+    /// With the user whose rights it has.
+    last: Mutex<Option<(Option<User>, Link)>>,
+}
+
+impl Lookers {
+    pub fn new(forker: Forker) -> Self {
+        Self { forker, last: Mutex::default() }
+    }
+
+    /// `patience`: how long the look may take.
+    pub async fn ask(&self, question: &Question, patience: Duration) -> Answer<Found> {
+        static FREE: Semaphore = Semaphore::const_new(PROCESSES);
+        let Ok(Ok(_permit)) = timeout(patience, FREE.acquire()).await else { return Answer::Unasked };
+        match timeout(patience, self.answer(question, patience)).await {
+            Ok(Ok(found)) => Answer::Found(found),
+            Ok(Err(error)) => {
+                tracing::debug!(%error, "what a job needs was not looked for");
+                Answer::Unasked
+            }
+            Err(_) => Answer::Silent,
         }
-        Err(_) => Answer::Silent,
+    }
+
+    /// A process that gives no answer ends by itself a little after `patience`.
+    async fn answer(&self, question: &Question, patience: Duration) -> io::Result<Found> {
+        // The last one may have ended, or its user may have stopped it.
+        if let Ok(Some(found)) = timeout(patience / 10, self.answer_of_last(question)).await {
+            return Ok(found);
+        }
+        let (ours, theirs) = net::UnixStream::pair()?;
+        let seconds = u32::try_from(patience.as_secs() + 1).unwrap_or(u32::MAX);
+        let (asked, request) = (self.forker.clone(), Request::Look { question: question.clone(), seconds });
+        if !tokio::task::spawn_blocking(move || asked.ask(&request, &[theirs.as_fd()])).await? {
+            return answer_of_new_process(self.forker.shim(), question).await;
+        }
+        ours.set_nonblocking(true)?;
+        let ours = UnixStream::from_std(ours)?;
+        if timeout(patience / 10, ours.readable()).await.is_err() {
+            let forker = self.forker.clone();
+            tokio::task::spawn_blocking(move || forker.wake());
+        }
+        self.hear(BufReader::new(ours), question).await
+    }
+
+    async fn answer_of_last(&self, question: &Question) -> Option<Found> {
+        let (_, mut link) = self.last().take_if(|(user, _)| *user == question.user)?;
+        link.write_all(&line_of(question).ok()?).await.ok()?;
+        self.hear(link, question).await.ok()
+    }
+
+    async fn hear(&self, mut link: Link, question: &Question) -> io::Result<Found> {
+        let mut said = String::new();
+        link.read_line(&mut said).await?;
+        let found = serde_json::from_str(&said)?;
+        *self.last() = Some((question.user.clone(), link));
+        Ok(found)
+    }
+
+    fn last(&self) -> MutexGuard<'_, Option<(Option<User>, Link)>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The process ends by itself a little after `patience`.
-async fn answer(forker: &Forker, question: &Question, patience: Duration) -> io::Result<Found> {
-    let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
-    let seconds = u32::try_from(patience.as_secs() + 1).unwrap_or(u32::MAX);
-    let (asked, request) = (forker.clone(), Request::Look { question: question.clone(), seconds });
-    if !tokio::task::spawn_blocking(move || asked.ask(&request, &[writer.as_fd()])).await? {
-        return answer_of_new_process(forker.shim(), question).await;
-    }
-    let (mut reader, mut said) = (pipe::Receiver::from_owned_fd(reader)?, Vec::new());
-    if timeout(patience / 10, reader.readable()).await.is_err() {
-        let forker = forker.clone();
-        tokio::task::spawn_blocking(move || forker.wake());
-    }
-    reader.read_to_end(&mut said).await?;
-    Ok(serde_json::from_slice(&said)?)
+fn line_of(value: &impl Serialize) -> io::Result<Vec<u8>> {
+    let mut line = serde_json::to_vec(value)?;
+    line.push(b'\n');
+    Ok(line)
 }
 
 /// The process ends with this future.
@@ -94,27 +143,40 @@ async fn answer_of_new_process(shim: &[OsString], question: &Question) -> io::Re
 /// The process: takes the question from its standard input, and prints what it finds.
 pub fn main() -> io::Result<()> {
     let question: Question = serde_json::from_reader(io::stdin())?;
+    question.take_rights()?;
     question.answer(io::stdout())
 }
 
 impl Question {
-    /// In a process of its own, which the kernel ends after so many seconds.
-    pub fn answer_within(&self, to: impl Write, seconds: u32) -> io::Result<()> {
+    /// Answers this and the next questions about the same user, in a process of its own. The kernel ends that if a look takes so
+    /// many seconds.
+    pub fn serve(&self, agent: &net::UnixStream, seconds: u32) -> io::Result<()> {
         // SAFETY: the default action runs no code of this program.
         unsafe { signal(Signal::SIGALRM, SigHandler::SigDfl) }?;
-        nix::unistd::alarm::set(seconds);
-        self.answer(to)
+        alarm::set(seconds);
+        self.take_rights()?;
+        self.answer(agent)?;
+        agent.set_read_timeout(Some(STAYS))?;
+        for line in io::BufReader::new(agent).lines().map_while(Result::ok) {
+            alarm::set(seconds);
+            serde_json::from_str::<Self>(&line)?.answer(agent)?;
+        }
+        Ok(())
+    }
+
+    fn take_rights(&self) -> io::Result<()> {
+        become_user(self.user.as_ref())?;
+        // Its memory is the agent's, whatever fs.suid_dumpable lets the user read.
+        Ok(self.user.iter().try_for_each(|_| prctl::set_dumpable(false))?)
     }
 
     fn answer(&self, mut to: impl Write) -> io::Result<()> {
-        to.write_all(&serde_json::to_vec(&self.look()?)?)?;
+        to.write_all(&line_of(&self.look()?)?)?;
         to.flush()
     }
 
-    /// Changes the rights of this thread.
     fn look(&self) -> io::Result<Found> {
         let body = v1::JobBody::decode(&*self.body).map_err(io::Error::other)?;
-        become_user(self.user.as_ref())?;
         let whose = (self.user.as_ref().map_or(place::ANYBODY, |user| &user.name), &*self.node);
         if let Some(closed) = barrier(&self.attempts) {
             let why = format!("{} can't enter {} on {}, above its own directory", whose.0, closed.display(), self.node);
@@ -124,5 +186,35 @@ impl Question {
             Some(lack) => Err(lack),
             None => Ok(point_of(Path::new(&body.cwd))),
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether the answer about `asked` comes from the last process, which has the agent's rights. No other process can be made.
+    async fn is_answered_by_last(asked: Option<User>, said: &str) -> bool {
+        let lookers = Lookers::new(Forker::new(&["/no/such/program".into()]));
+        let (ours, mut theirs) = UnixStream::pair().unwrap();
+        theirs.write_all(said.as_bytes()).await.unwrap();
+        *lookers.last() = Some((None, BufReader::new(ours)));
+        let question = Question { user: asked, node: "n1".into(), attempts: "/".into(), body: Vec::new() };
+        let answer = lookers.ask(&question, Duration::from_secs(10)).await;
+        assert!(!matches!(answer, Answer::Silent), "no file system is to blame");
+        answer.found().is_some()
+    }
+
+    #[tokio::test]
+    async fn the_last_process_answers_for_its_own_user_alone() {
+        let other =
+            User { name: "ann".into(), uid: 7, gid: 7, groups: Vec::new(), home: "/".into(), shell: "/bin/sh".into() };
+        assert!(is_answered_by_last(None, "{\"Ok\":null}\n").await);
+        assert!(!is_answered_by_last(Some(other), "{\"Ok\":null}\n").await);
+    }
+
+    #[tokio::test]
+    async fn a_last_process_that_is_silent_is_passed_over() {
+        assert!(!is_answered_by_last(None, "").await);
     }
 }

@@ -17,7 +17,7 @@ use super::accounts::Accounts;
 use super::bystander::{Answer, ask};
 use super::core::Event;
 use super::forker::Forker;
-use super::look::{self, Question};
+use super::look::{Lookers, Question};
 use super::missing::{Lack, directory};
 use super::mounts::Mounts;
 use crate::shim::record::User;
@@ -43,7 +43,7 @@ pub struct Needs {
     /// In a secure cluster what jobs use is not for all who see its machines.
     is_secure: bool,
     accounts: Accounts,
-    forker: Forker,
+    lookers: Arc<Lookers>,
     /// The directory of all attempts.
     attempts: Arc<Path>,
     mounts: Mounts,
@@ -77,7 +77,8 @@ impl Needs {
         forker: Forker,
     ) -> Self {
         let (node, attempts, mounts) = (node.into(), attempts.into(), Mounts::open(dir));
-        Self { node, is_secure, accounts, forker, attempts, mounts, missed: Arc::default(), recent: Arc::default() }
+        let lookers = Arc::new(Lookers::new(forker));
+        Self { node, is_secure, accounts, lookers, attempts, mounts, missed: Arc::default(), recent: Arc::default() }
     }
 
     /// Why an attempt must not start here, since another machine has what this one lacks for it, or may have it. `given`: when
@@ -180,6 +181,9 @@ impl Needs {
 
     /// The user that the job runs as; `Some(None)` = the agent's own.
     async fn user_of(&self, body: &v1::JobBody) -> Option<Option<User>> {
+        if !self.accounts.are_apart() {
+            return Some(self.accounts.of_all().cloned());
+        }
         let (accounts, name) = (self.accounts.clone(), body.user.clone());
         tokio::task::spawn_blocking(move || accounts.find(&name)).await.ok()?.ok()
     }
@@ -205,7 +209,7 @@ impl Needs {
     async fn look_anew(&self, user: Option<User>, body: &v1::JobBody) -> Result<(), Lack> {
         let (node, attempts) = (self.node.to_string(), self.attempts.to_path_buf());
         let question = Question { user, node, attempts, body: sought(body).encode_to_vec() };
-        match look::ask(&self.forker, &question, ANSWERS).await {
+        match self.lookers.ask(&question, ANSWERS).await {
             Answer::Found(Ok(point)) => {
                 if let Some(point) = point {
                     let mounts = self.mounts.clone();

@@ -35,7 +35,7 @@ pub enum Request {
     /// The shim of a rank that is alone on its machine. With it come the rank's lock, a pipe that is closed once the agent need
     /// not wait any longer, and the rank's input if it has one.
     Shim { dir: PathBuf, gpus: String, spec: Box<Spec> },
-    /// With it comes a pipe for the answer. The process ends after so many seconds.
+    /// With it comes a socket for the answer, and for further questions. The process ends if a look takes so many seconds.
     Look { question: Question, seconds: u32 },
 }
 
@@ -125,8 +125,8 @@ fn receive(socket: &OwnedFd, packet: &mut [u8]) -> io::Result<(usize, Files)> {
 /// contains the rank, and forks again.
 fn serve(request: &[u8], files: Files, (title, words): (&Title, &[OsString]), is_init: bool) -> io::Result<()> {
     let (dir, gpus, order, told) = match (serde_json::from_slice(request)?, files) {
-        (Request::Look { question, seconds }, [Some(answer), ..]) => {
-            return question.answer_within(File::from(answer), seconds);
+        (Request::Look { question, seconds }, [Some(agent), ..]) => {
+            return question.serve(&agent.into(), seconds);
         }
         (Request::Shim { dir, gpus, spec }, [Some(lock), Some(told), input]) => {
             (dir.clone(), gpus, Order { dir, lock, spec: *spec, input, container: None }, told)

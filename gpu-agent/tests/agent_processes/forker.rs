@@ -6,12 +6,21 @@ use crate::leader::{Leader, lease};
 use crate::site::{Site, is_alive, signal, until, with_argument, word};
 use crate::tests;
 
-tests![a_forker_that_is_killed_or_stopped_costs_no_job, an_order_that_is_too_large_for_the_forker_starts_all_the_same];
+tests![
+    a_forker_that_is_killed_or_stopped_costs_no_job,
+    an_order_that_is_too_large_for_the_forker_starts_all_the_same,
+    jobs_in_a_row_are_each_looked_for_anew
+];
 
 fn forker_of(site: &Site) -> Option<i32> {
+    fork_of(site.agent_pid())
+}
+
+/// A child with the forker's command line.
+fn fork_of(parent: i32) -> Option<i32> {
     let is_child = |pid: &i32| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-        status.contains(&format!("\nPPid:\t{}\n", site.agent_pid()))
+        status.contains(&format!("\nPPid:\t{parent}\n"))
     };
     with_argument("--forker").into_iter().find(is_child)
 }
@@ -61,4 +70,24 @@ async fn an_order_that_is_too_large_for_the_forker_starts_all_the_same() {
     let env = ["A", "B"].map(|name| (name.to_owned(), "x".repeat(100_000))).into();
     leader.set_body(JobBody { job_id: 964, argv, env, ..Default::default() });
     succeeds(&leader, 964, &[]).await;
+}
+
+async fn jobs_in_a_row_are_each_looked_for_anew() {
+    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    site.start(&leader.addr);
+    leader.registered(1).await;
+    leader.state().elsewhere = true;
+    let home = tempfile::tempdir().unwrap();
+    let cwd = home.path().join("data").display().to_string();
+    let body = |job_id| JobBody { job_id, argv: vec!["true".into()], cwd: cwd.clone(), ..Default::default() };
+    for token in [9_660, 9_662, 9_664] {
+        leader.set_body(body(token));
+        leader.grant("n1", lease(token), &[]);
+        assert_eq!(leader.failure(token).await.lacks, Some(format!("directory {cwd}")));
+        std::fs::create_dir(&cwd).unwrap();
+        leader.set_body(body(token + 1));
+        succeeds(&leader, token + 1, &[]).await;
+        std::fs::remove_dir(&cwd).unwrap();
+    }
+    until("no process that has looked is left", || forker_of(&site).and_then(fork_of).is_none()).await;
 }
