@@ -38,6 +38,8 @@ impl Drive {
             Kind::Cut => self.cut_counted(target, Loss::default(), &fault)?,
             // A group whose replicas all lost their state has lost it: only one at a time does.
             Kind::LostImage | Kind::LostSnapshots | Kind::LostState if !self.all_run() => {}
+            // Nor beside a disk that went back: the two may be all that had an entry.
+            Kind::LostImage | Kind::LostState if self.is_another_behind_itself(target) => {}
             Kind::LostImage => self.cut_counted(target, Loss { image: true, snapshots: false }, &fault)?,
             Kind::LostSnapshots => self.cut_counted(target, Loss { image: false, snapshots: true }, &fault)?,
             Kind::LostState => self.cut_counted(target, Loss { image: true, snapshots: true }, &fault)?,
@@ -162,6 +164,10 @@ impl Drive {
     /// A group forgives one disk that went back in time, not two.
     pub(super) fn is_one_behind_itself(&self) -> bool {
         self.serving.iter().any(|id| self.group.is_behind_itself(*id))
+    }
+
+    fn is_another_behind_itself(&self, than: u64) -> bool {
+        self.serving.iter().any(|id| *id != than && self.group.is_behind_itself(*id))
     }
 
     /// Whether each replica knows where all others are.
