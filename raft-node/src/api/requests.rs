@@ -82,13 +82,15 @@ pub struct Present {
     pub real_ms: u64,
 }
 
-/// What is told within this time gets the time of its report.
-const AT_ONCE_MS: u64 = 1_000;
+/// An end that is told within this time gets the time of its report.
+const END_AT_ONCE_MS: u64 = 1_000;
+/// The same for a start. Agents hold some back to tell them with the end, which must not shorten the run time.
+const START_AT_ONCE_MS: u64 = 1;
 
 impl Present {
     /// Real time of what an agent tells late; 0 = just now.
-    fn late_ms(self, ago_ms: u64) -> u64 {
-        let is_late = self.level >= 2 && ago_ms > AT_ONCE_MS;
+    fn late_ms(self, ago_ms: u64, at_once_ms: u64) -> u64 {
+        let is_late = self.level >= 2 && ago_ms > at_once_ms;
         if is_late { self.real_ms.saturating_sub(ago_ms).max(1) } else { 0 }
     }
 }
@@ -284,7 +286,7 @@ fn rank_exit(exit: &v1::RankExit, present: Present, fields: &mut Fields) -> Rank
     });
     let how = exit.exit.unwrap_or_default();
     let signal = fields.narrow("exits.exit.signal", how.signal, 127);
-    let ended_ms = present.late_ms(exit.ended_ago_ms);
+    let ended_ms = present.late_ms(exit.ended_ago_ms, END_AT_ONCE_MS);
     RankExit { rank: exit.rank, exit: Exit { code: how.code, signal }, cause, ended_ms }
 }
 
@@ -313,7 +315,7 @@ fn report_item(item: v1::ReportItem, present: Present, fields: &mut Fields) -> O
         return None;
     };
     let began_ms = match &what {
-        What::Started(started) => present.late_ms(started.started_ago_ms),
+        What::Started(started) => present.late_ms(started.started_ago_ms, START_AT_ONCE_MS),
         _ => 0,
     };
     let consumed = match &what {
@@ -409,9 +411,11 @@ mod tests {
         };
         assert_eq!((ended_ms(2, 60_000), ended_ms(2, 900_000)), (40_000, 1));
         assert_eq!((ended_ms(2, 300), ended_ms(2, 0), ended_ms(1, 60_000)), (0, 0, 0));
-        let started = v1::report_item::What::Started(v1::Started { port: 1, started_ago_ms: 60_000 });
-        let item = v1::ReportItem { token: 7, what: Some(started) };
-        let item = report_item(item, Present { level: 2, real_ms: 100_000 }, &mut Fields::default());
-        assert_eq!(item.map(|item| item.began_ms), Some(40_000));
+        let began_ms = |started_ago_ms| {
+            let started = v1::report_item::What::Started(v1::Started { port: 1, started_ago_ms });
+            let item = v1::ReportItem { token: 7, what: Some(started) };
+            report_item(item, Present { level: 2, real_ms: 100_000 }, &mut Fields::default()).unwrap().began_ms
+        };
+        assert_eq!([60_000, 10, 1, 0].map(began_ms), [40_000, 99_990, 0, 0]);
     }
 }
