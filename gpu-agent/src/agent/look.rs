@@ -34,7 +34,7 @@ use crate::shim::{LOOK, place};
 
 /// Processes that look at a time.
 const PROCESSES: usize = 64;
-/// How long one waits for its next question. Its fork costs ten times as much as a look, which counts when tasks follow each other faster.
+/// How long one waits for its next question. Its fork counts only where tasks follow each other faster than this.
 const STAYS: Duration = Duration::from_millis(100);
 
 /// Where the file system of the job's directory is mounted, or the first thing that is missing.
