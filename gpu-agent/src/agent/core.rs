@@ -675,8 +675,10 @@ impl Core {
         if !self.reporting.is_empty() {
             return None;
         }
-        let (earliest, due) = (self.report_retry.at, || self.parts.values().filter_map(Part::due_at));
-        if due().any(|at| at <= earliest) { Some(earliest) } else { due().min() }
+        let earliest = self.report_retry.at;
+        let mut due = self.parts.values().filter_map(Part::due_at);
+        let first = due.next()?;
+        Some(if first <= earliest { earliest } else { due.fold(first, u64::min).max(earliest) })
     }
 
     fn report(&mut self, now: u64, actions: &mut Vec<Action>) {
