@@ -1,8 +1,9 @@
 //! The binaries' global allocator: mimalloc, with fewer requests for a given alignment. Crate `mimalloc` passes the
 //! alignment with every request. If no block of the exact size is free, mimalloc then takes `size + alignment - 1`
 //! bytes, often from the next size class, and has to search for the block. Its ordinary blocks are already aligned for
-//! nearly all types.
+//! nearly all types. Before mimalloc is asked, a thread takes the blocks that it has just freed (`recent`).
 
+mod recent;
 mod region;
 
 use std::alloc::{GlobalAlloc, Layout};
@@ -11,6 +12,7 @@ use libmimalloc_sys::{
     mi_free, mi_malloc, mi_malloc_aligned, mi_realloc, mi_realloc_aligned, mi_zalloc, mi_zalloc_aligned,
 };
 
+use recent::Class;
 pub use region::use_region;
 
 /// mimalloc aligns every block of at least this many bytes to this many bytes (`MI_MAX_ALIGN_SIZE`). A smaller block is
@@ -20,56 +22,68 @@ const ALIGNED: usize = 16;
 pub struct Allocator;
 
 /// Whether an ordinary block has this alignment anyway.
-const fn is_plain(align: usize, size: usize) -> bool {
-    align <= ALIGNED && align <= size
+const fn is_plain(layout: Layout) -> bool {
+    layout.align() <= ALIGNED && layout.align() <= layout.size()
 }
 
-// SAFETY: each block returns to where it came from, mimalloc or the region, and each has at least the requested size and alignment.
+// SAFETY: each block has at least the requested size and alignment, and returns to where it came from, mimalloc or the region. One of
+// mimalloc whose layout has a class has that class's size, so it can serve each other layout of the class.
 unsafe impl GlobalAlloc for Allocator {
-    #[inline]
+    #[inline(never)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if let Some(block) = region::take(layout) {
             return block;
         }
-        let (size, align) = (layout.size(), layout.align());
-        unsafe { if is_plain(align, size) { mi_malloc(size) } else { mi_malloc_aligned(size, align) } }.cast()
+        match Class::of(layout) {
+            Some(class) => class.take().unwrap_or_else(|| unsafe { mi_malloc(class.size()) }.cast()),
+            None if is_plain(layout) => unsafe { mi_malloc(layout.size()) }.cast(),
+            None => unsafe { mi_malloc_aligned(layout.size(), layout.align()) }.cast(),
+        }
     }
 
-    #[inline]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
-        if let Some(block) = region::take(layout) {
-            unsafe { block.write_bytes(0, layout.size()) };
-            return block;
-        }
         let (size, align) = (layout.size(), layout.align());
-        unsafe { if is_plain(align, size) { mi_zalloc(size) } else { mi_zalloc_aligned(size, align) } }.cast()
-    }
-
-    #[inline]
-    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        if region::holds(block) { region::give_back(block, layout.size()) } else { unsafe { mi_free(block.cast()) } }
-    }
-
-    #[inline]
-    unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        if region::holds(block) {
-            return unsafe { self.moved(block, layout, size) };
+        if Class::of(layout).is_none() {
+            return unsafe { if is_plain(layout) { mi_zalloc(size) } else { mi_zalloc_aligned(size, align) } }.cast();
         }
-        let (block, align) = (block.cast(), layout.align());
-        unsafe { if is_plain(align, size) { mi_realloc(block, size) } else { mi_realloc_aligned(block, size, align) } }
-            .cast()
+        let block = unsafe { self.alloc(layout) };
+        if !block.is_null() {
+            unsafe { block.write_bytes(0, size) };
+        }
+        block
+    }
+
+    #[inline(never)]
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        match Class::of(layout) {
+            _ if region::holds(block) => region::give_back(block, layout.size()),
+            Some(class) => unsafe { class.give_back(block) },
+            None => unsafe { mi_free(block.cast()) },
+        }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, old: Layout, size: usize) -> *mut u8 {
+        let new = unsafe { Layout::from_size_align_unchecked(size, old.align()) };
+        match Class::of(new) {
+            class if region::holds(block) || class != Class::of(old) => unsafe { self.moved(block, old, new) },
+            Some(_) => block,
+            None if is_plain(new) => unsafe { mi_realloc(block.cast(), size) }.cast(),
+            None => unsafe { mi_realloc_aligned(block.cast(), size, new.align()) }.cast(),
+        }
     }
 }
 
 impl Allocator {
-    /// `realloc` for a block of the region.
-    #[cold]
-    unsafe fn moved(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        let new = unsafe { self.alloc(Layout::from_size_align_unchecked(size, layout.align())) };
-        if !new.is_null() {
-            unsafe { new.copy_from_nonoverlapping(block, layout.size().min(size)) };
+    /// `realloc` by a new block.
+    unsafe fn moved(&self, block: *mut u8, old: Layout, new: Layout) -> *mut u8 {
+        let moved = unsafe { self.alloc(new) };
+        if !moved.is_null() {
+            unsafe {
+                moved.copy_from_nonoverlapping(block, old.size().min(new.size()));
+                self.dealloc(block, old);
+            }
         }
-        new
+        moved
     }
 }
 
