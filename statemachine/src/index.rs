@@ -134,7 +134,7 @@ impl State {
     }
 
     fn shown(&self, id: JobId) -> Option<Shown> {
-        let (job, task) = (self.jobs.get(&id)?, self.tasks.get(&TaskKey::only(id)));
+        let (job, task) = (self.jobs.get_recent(&id)?, self.tasks.get_recent(&TaskKey::only(id)));
         let rev = task.map_or(job.mod_rev, |task| task.mod_rev);
         let (job, task) = (&job.value, task.map(|task| &task.value));
         let lease = task.and_then(|task| match task.phase {

@@ -102,6 +102,12 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         self.rows.get(key).map(Shared::as_ref)
     }
 
+    /// [`Self::get`] for a key that is often the last one, or behind it: that needs no search.
+    pub(crate) fn get_recent(&self, key: &K) -> Option<&V> {
+        let (last, row) = self.rows.get_max()?;
+        if key < last { self.get(key) } else { (key == last).then_some(row) }
+    }
+
     /// The shared row, for a reader that outlives the borrow.
     pub fn get_arc(&self, key: &K) -> Option<Shared<V>> {
         self.rows.get(key).cloned()

@@ -40,7 +40,7 @@ pub(super) fn admit(state: &State, cmd: &Cmd, logged: Option<u128>) -> Admitted 
     let untraced = without_trace(state, &cmd.body);
     let body = untraced.as_ref().unwrap_or(&cmd.body);
     let own = untraced.as_ref().map_or(logged, digest);
-    if let Some(known) = state.requests.get(&id) {
+    if let Some(known) = state.requests.get_recent(&id) {
         // Before level 2 a digest had the trace's variables.
         let is_former = |body| former_digest(state, body) == Some(known.body);
         let is_same = known.body == own || known.body == logged || is_former(body) || is_former(&cmd.body);

@@ -55,10 +55,10 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), names::FOR_MACHINES)?;
     check_room(state, &submit)?;
     check_pending(state, ctx.actor, tenant)?;
-    let mut spec = complete_spec(state, &submit, tenant)?;
+    let mut spec = complete_spec(state, submit.spec, &submit.priority_class, tenant)?;
     reservation::check_submission(state, ctx.actor, tenant, &spec)?;
     calendar::check_deadline(state, &spec)?;
-    let parents = dependents::judge(state, &submit.spec)?;
+    let parents = dependents::judge(state, &spec)?;
 
     let id = JobId(state.meta.next_job);
     // An array's tasks get the ids after its own.
@@ -74,6 +74,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     let progress = Progress { paced, ..Progress::default() };
     let own = &state.meta.federation;
     let is_elsewhere = spec.abroad().is_some_and(|abroad| !abroad.allows(&own.name, &own.region));
+    let is_early = spec.begin_wall_ms() > state.meta.wall_ms;
     let mut job = Job {
         spec,
         tenant,
@@ -88,7 +89,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
             launch: false,
             orphan: state.has_orphan(id),
             user: submit.hold,
-            begin: submit.spec.begin_wall_ms() > state.meta.wall_ms,
+            begin: is_early,
             after: parents.unmet != 0,
             elsewhere: is_elsewhere,
             ..Holds::default()
@@ -100,10 +101,11 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     job.delay(parents.delayed_wall_ms);
     state.count_submitted(tenant);
     ctx.tell(Change::JobSubmitted { job: id });
-    let bytes = u64::try_from(submit.body.size()).unwrap_or(u64::MAX);
+    let body = submit.body;
+    let bytes = u64::try_from(body.size()).unwrap_or(u64::MAX);
     state.change_job(ctx, id, |state, ctx| {
         state.jobs.insert(id, Versioned::new(ctx.rev, job));
-        state.bodies.insert(id, submit.body);
+        state.bodies.insert(id, body);
         state.index.body_bytes = state.index.body_bytes.saturating_add(bytes);
         state.tenants.update(&tenant, |tenant| {
             tenant.live_jobs = tenant.live_jobs.saturating_add(1);
@@ -159,8 +161,11 @@ fn check_pending(state: &State, user: &str, tenant: TenantId) -> Result<(), Reje
 /// Without this limit one user's loop could fill the table of jobs for all.
 fn check_pending_of(state: &State, user: &str, id: TenantId, tenant: &Tenant) -> Result<(), Rejection> {
     let limit = state.most_pending_of_user(tenant);
+    if limit == 0 || tenant.live_jobs < limit {
+        return Ok(());
+    }
     let pending = state.index.user_by_name.get(user).map_or(0, |user| state.pending_of(id, *user));
-    if limit == 0 || pending < limit {
+    if pending < limit {
         return Ok(());
     }
     let name = &tenant.name;
@@ -170,12 +175,11 @@ fn check_pending_of(state: &State, user: &str, id: TenantId, tenant: &Tenant) ->
 }
 
 /// Fills in the tenant's time limit, the site's lease and the priority class where the submission names none.
-fn complete_spec(state: &State, submit: &SubmitJob, tenant: TenantId) -> Result<JobSpec, Rejection> {
-    let mut spec = submit.spec.clone();
+fn complete_spec(state: &State, mut spec: JobSpec, class: &str, tenant: TenantId) -> Result<JobSpec, Rejection> {
     license::tell_apart(state, &mut spec)?;
     spec.limit_ms = time_limit(state, spec.limit_ms, tenant)?;
     spec.lease_ttl_ms = lease_ttl_ms(state, &spec);
-    set_priority(state, &submit.priority_class, tenant, &mut spec)?;
+    set_priority(state, class, tenant, &mut spec)?;
     Ok(spec)
 }
 

@@ -187,7 +187,7 @@ pub fn read_entry(bytes: &[u8]) -> Result<Logged, CodecError> {
     }
     let (mut cmds, mut bodies) = (Vec::new(), Vec::new());
     for _ in 0..count {
-        let ((request, actor), _) = next(&mut rest)?;
+        let (request, (actor, _)) = (next_request(&mut rest)?, next(&mut rest)?);
         let (body, released) = next(&mut rest)?;
         cmds.push(Cmd { request, actor, body });
         bodies.push(Cow::Borrowed(released));
@@ -215,6 +215,14 @@ fn next<'a, T: DeserializeOwned>(rest: &mut &'a [u8]) -> Result<(T, &'a [u8]), C
     let bytes;
     (bytes, *rest) = rest.split_at(used);
     Ok((value, bytes))
+}
+
+/// The same for a command's request id, which serde would read byte by byte.
+fn next_request(rest: &mut &[u8]) -> Result<Option<RequestId>, CodecError> {
+    const SOME: u8 = 1;
+    let Some(([SOME, id @ ..], behind)) = rest.split_first_chunk::<17>() else { return Ok(next(rest)?.0) };
+    *rest = behind;
+    Ok(Some(RequestId(*id)))
 }
 
 /// The tails behind an entry's commands, each with the index of its command.
