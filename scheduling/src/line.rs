@@ -17,7 +17,6 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Bound;
 use std::sync::Arc;
 
 use statemachine::record::{Job, Versioned};
@@ -271,7 +270,7 @@ impl<'a> Line<'a> {
         let below = kin_below(state, self.passed.level).map(|first| (first, guess_ms(&first), false));
         let mut found: Vec<(Kin, Rank, QueueKey)> = Vec::new();
         for (first, guess_ms, again) in here.chain(below).take(KIN_LOOKS) {
-            let behind = all_behind(state, first).take(if again { 0 } else { JOB_LOOKS });
+            let behind = state.index.kins.behind(first).take(if again { 0 } else { JOB_LOOKS });
             for waiter in std::iter::once(first).chain(behind) {
                 let job = state.jobs.get(&waiter.job).map(|job| &job.value);
                 if job.is_some_and(fits) && (again || !skip.contains(&waiter.key())) {
@@ -392,7 +391,7 @@ impl<'a> Line<'a> {
         let state = self.state;
         let of_kin = &mut self.kin[kin];
         let head = of_kin.head;
-        let behind = of_kin.behind.get_or_insert_with(|| Box::new(all_behind(state, head)));
+        let behind = of_kin.behind.get_or_insert_with(|| Box::new(state.index.kins.behind(head)));
         if let Some(next) = behind.find(|other| skip.is_empty() || !skip.contains(&other.key())) {
             (of_kin.head, of_kin.job) = (next, of_kin.rows.get(next.job));
             let (job, guess_ms) = (of_kin.job, of_kin.guess_ms);
@@ -421,8 +420,7 @@ impl<'a> Line<'a> {
     fn enter(&mut self, skip: &BTreeSet<QueueKey>) {
         loop {
             let Passed { level, last } = &mut self.passed;
-            let from = Waiter::first_of(*level);
-            let first = self.state.index.kins.range(from..).next();
+            let first = self.state.index.kins.firsts(*level).next();
             let Some(first) = first.filter(|first| first.kin.tenant == level.tenant) else { return };
             if first.kin.level() != *level {
                 *level = first.kin.level();
@@ -435,20 +433,20 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// Finds the first job of each kin behind the last one passed. Large kin are crossed in one step.
+    /// Finds the first job of each kin behind the last one passed.
     fn find_heads(&mut self, skip: &BTreeSet<QueueKey>) {
         let (state, level) = (self.state, self.passed.level);
         self.told = self.told_here(skip);
         self.has_array = false;
         let mut guess: Option<(UserId, u64, u64)> = None;
-        let mut rest = state.index.kins.range(Waiter::first_of(level)..);
-        let mut next = rest.next().copied();
-        while let Some(waiter) = next.filter(|waiter| waiter.kin.level() == level) {
+        for waiter in state.index.kins.firsts(level).take_while(|waiter| waiter.kin.level() == level) {
             let stands = |other: &Waiter| !skip.contains(&other.key());
             let first = match self.passed.last.get(&waiter.kin) {
                 None if stands(&waiter) => Some(waiter),
-                None => all_behind(state, waiter).find(stands),
-                Some((seq, job)) => all_behind(state, Waiter { kin: waiter.kin, seq: *seq, job: *job }).find(stands),
+                None => state.index.kins.behind(waiter).find(stands),
+                Some((seq, job)) => {
+                    state.index.kins.behind(Waiter { kin: waiter.kin, seq: *seq, job: *job }).find(stands)
+                }
             };
             if let Some(first) = first {
                 let (user, limit_ms) = (waiter.kin.user, waiter.kin.limit_ms);
@@ -459,11 +457,6 @@ impl<'a> Line<'a> {
                 let job = rows.get(first.job);
                 let rank = self.rank(&first, job, guess_ms, false);
                 self.join(Kindred { guess_ms, head: first, rank, job, behind: None, rows, last: None, again: false });
-            }
-            next = rest.next().copied();
-            if next.is_some_and(|other| other.kin == waiter.kin) {
-                rest = state.index.kins.range((Bound::Excluded(Waiter::last_of(waiter.kin)), Bound::Unbounded));
-                next = rest.next().copied();
             }
         }
         let heads = || self.heads.iter().map(|(_, kin)| *kin);
@@ -480,7 +473,7 @@ impl<'a> Line<'a> {
         let here = self.memory.told.range(Waiter::first_of(*level)..).take_while(|first| first.kin.level() == *level);
         let is_passed = |first: &Waiter| last.get(&first.kin).is_some_and(|last| (first.seq, first.job) <= *last);
         let stands = |first: &&Waiter| {
-            self.state.index.kins.contains(*first) && !is_passed(first) && !skip.contains(&first.key())
+            self.state.index.kins.contains(first) && !is_passed(first) && !skip.contains(&first.key())
         };
         here.filter(stands).copied().collect()
     }
@@ -488,24 +481,14 @@ impl<'a> Line<'a> {
 
 /// The first job of each kin of the tenant's lower priorities.
 fn kin_below(state: &State, level: Kin) -> impl Iterator<Item = Waiter> + '_ {
-    let mut from = level.next_level().map(|level| Bound::Included(Waiter::first_of(level)));
-    std::iter::from_fn(move || {
-        let first = *state.index.kins.range((from?, Bound::Unbounded)).next()?;
-        from = Some(Bound::Excluded(Waiter::last_of(first.kin)));
-        (first.kin.tenant == level.tenant).then_some(first)
-    })
+    let firsts = level.next_level().into_iter().flat_map(|below| state.index.kins.firsts(below));
+    firsts.take_while(move |first| first.kin.tenant == level.tenant)
 }
 
 /// Jobs without a time limit wait in the job's tenant at a lower priority, as far as a look at some kin finds them.
 pub(crate) fn has_endless_below(state: &State, job: &Job) -> bool {
     let mut below = kin_below(state, Kin::of(job, None).level()).take(KIN_LOOKS);
     below.any(|first| first.kin.limit_ms == 0)
-}
-
-/// The jobs of the same kin behind this one.
-fn all_behind(state: &State, waiter: Waiter) -> impl Iterator<Item = Waiter> + '_ {
-    let last = Waiter::last_of(waiter.kin);
-    state.index.kins.range((Bound::Excluded(waiter), Bound::Included(last))).copied()
 }
 
 /// Users whose numbers of running attempts lie in one step count as equal: fewer than 4, fewer than 32, and so on.

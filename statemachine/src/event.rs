@@ -4,7 +4,6 @@
 //! `keyspace` turns events into keys and values.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use crate::id::*;
 pub use crate::record::event::{Change, Event, QueuePlace};
@@ -91,13 +90,12 @@ impl State {
     }
 
     /// All events after revision `rev`, in order.
-    pub fn events_since(&self, rev: Revision) -> Result<impl Iterator<Item = &Arc<Event>> + '_, Compacted> {
+    pub fn events_since(&self, rev: Revision) -> Result<impl Iterator<Item = &Event> + '_, Compacted> {
         let floor = self.events_floor();
         if rev < floor {
             return Err(Compacted { floor });
         }
-        // By index, because the iterator's own `skip` walks through the whole ring.
-        Ok((self.first_event_after(rev)..self.events.len()).filter_map(|at| self.events.get(at)))
+        Ok(self.events.iter_from(self.first_event_after(rev)))
     }
 
     /// Turns the changes of one command into events of the next revision. `new_jobs`: the ids that it has given out.
@@ -124,17 +122,17 @@ impl State {
                 lives,
             };
             self.event_bytes = self.event_bytes.saturating_add(event.value_bytes());
-            self.events.push_back(Arc::new(event));
+            self.events.push_back(event);
         }
-        while self.events.len() > self.meta.settings.event_ring as usize || self.event_bytes > TOLD_BYTES {
-            let Some(oldest) = self.events.pop_front() else { break };
-            self.event_bytes = self.event_bytes.saturating_sub(oldest.value_bytes());
+        self.drop_events(self.events.len().saturating_sub(self.meta.settings.event_ring as usize));
+        while self.event_bytes > TOLD_BYTES && !self.events.is_empty() {
+            self.drop_events(1);
         }
     }
 
     /// Restores stored events, given in order. Only those that lead without a gap to the state's revision are kept: a
     /// watch may be refused, but never misses an event.
-    pub(crate) fn restore_events(&mut self, mut stored: Vec<Arc<Event>>) {
+    pub(crate) fn restore_events(&mut self, mut stored: Vec<Event>) {
         if stored.last().is_none_or(|last| last.rev != self.meta.rev) {
             stored.clear();
         }
@@ -147,26 +145,20 @@ impl State {
 
     /// Forgets the events up to `rev`.
     pub(crate) fn drop_events_to(&mut self, rev: Revision) {
-        let first = self.first_event_after(rev);
-        let kept = self.events.split_off(first);
-        let dropped = std::mem::replace(&mut self.events, kept);
-        let bytes: u64 = dropped.iter().map(|event| event.value_bytes()).sum();
-        self.event_bytes = self.event_bytes.saturating_sub(bytes);
+        self.drop_events(self.first_event_after(rev));
     }
 
-    /// Searches from the end in growing steps, since most readers have seen all but the last few.
+    /// Forgets the oldest events.
+    fn drop_events(&mut self, count: usize) {
+        if self.event_bytes > 0 {
+            let bytes = self.events.iter().take(count).map(Event::value_bytes).sum();
+            self.event_bytes = self.event_bytes.saturating_sub(bytes);
+        }
+        self.events.drop_front(count);
+    }
+
     fn first_event_after(&self, rev: Revision) -> usize {
-        let is_seen = |at: usize| self.events.get(at).is_some_and(|event| event.rev <= rev);
-        let (mut high, mut step) = (self.events.len(), 16);
-        while high > step && !is_seen(high - step) {
-            (high, step) = (high - step, 4 * step);
-        }
-        let mut low = high.saturating_sub(step);
-        while low < high {
-            let middle = low.midpoint(high);
-            if is_seen(middle) { low = middle + 1 } else { high = middle }
-        }
-        low
+        self.events.partition_point(|event| event.rev <= rev)
     }
 }
 
@@ -174,7 +166,7 @@ impl State {
 mod tests {
     use super::*;
 
-    fn stored(events: &[(u64, u16)]) -> Vec<Arc<Event>> {
+    fn stored(events: &[(u64, u16)]) -> Vec<Event> {
         let event = |(rev, sub)| Event {
             rev: Revision(rev),
             sub,
@@ -183,7 +175,7 @@ mod tests {
             what: Change::JobSubmitted { job: JobId(rev) },
             lives: Vec::new(),
         };
-        events.iter().map(|place| Arc::new(event(*place))).collect()
+        events.iter().map(|place| event(*place)).collect()
     }
 
     fn restored(rev: u64, compacted: u64, ring: u32, events: &[(u64, u16)]) -> Vec<(u64, u16)> {

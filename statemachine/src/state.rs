@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use imbl::{OrdMap, OrdSet, Vector};
+use imbl::{OrdMap, OrdSet};
 
 use crate::id::*;
+use crate::kins::Kins;
 use crate::record::event::Event;
 use crate::record::runs::Runs;
 use crate::record::*;
+use crate::ring::Ring;
 use crate::spec::After;
 use crate::table::Table;
 
@@ -61,7 +63,7 @@ pub struct State {
     pub gpu_tokens: Table<GpuUuid, Versioned<Token>>,
     pub index: Index,
     /// Recent events in order, at most `settings.event_ring`.
-    pub events: Vector<Arc<Event>>,
+    pub events: Ring<Event>,
     /// Bytes of clients' values in `events`.
     pub event_bytes: u64,
     /// Jobs that left memory since the last cut of the image; readable here until the image holds them.
@@ -74,7 +76,7 @@ pub struct Index {
     /// Tasks that may be placed, in the planner's order: tenant, queue, priority descending, `seq`.
     pub queue: OrdMap<QueueKey, ()>,
     /// The same tasks, grouped by what makes them alike to the planner.
-    pub kins: OrdSet<Waiter>,
+    pub kins: Kins,
     /// PENDING tasks whose job is on hold.
     pub waiting: OrdSet<TaskKey>,
     pub timers: OrdSet<Timer>,
@@ -264,11 +266,6 @@ impl Waiter {
     /// Sorts before every waiter of the kin.
     pub fn first_of(kin: Kin) -> Self {
         Self { kin, seq: 0, job: JobId(0) }
-    }
-
-    /// Sorts after every waiter of the kin.
-    pub fn last_of(kin: Kin) -> Self {
-        Self { kin, seq: u64::MAX, job: JobId(u64::MAX) }
     }
 
     /// The key of the same task in `Index::queue`.

@@ -515,7 +515,7 @@ fn random_logs_reach_what_matters() {
     for played in 0..4_000 {
         let ops = ops().new_tree(&mut runner).expect("a list of operations").current();
         let (world, _) = play(&ops);
-        for event in &world.state.events {
+        for event in world.state.events.iter() {
             match &event.what {
                 Change::TaskState { state, .. } => states.insert(state.state.name()),
                 Change::LeaseShown { lease, .. } => lease.verdict.is_some_and(|kind| verdicts.insert(kind.name())),

@@ -110,7 +110,7 @@ fn a_ring_of_events_is_stored_as_far_as_it_reaches_and_no_further() {
     let (loaded, image) = reopen(dir.path());
     assert!(loaded.events_since(watched).is_err(), "compacted");
     assert_eq!(loaded.events_since(state.meta.compacted_rev).expect("kept").map(|event| event.rev).last(), Some(last));
-    state.events.clear();
+    state.events.drop_front(usize::MAX);
     write(&mut state, &image);
     drop(image);
     assert!(reopen(dir.path()).0.events.is_empty());

@@ -4,9 +4,6 @@
 //! A page holds consecutive events: key = revision u64 and sub u16 of the first one, big-endian; rows as in `pages`.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
-
-use imbl::Vector;
 
 use super::codec::{self, EncodedRow, StoredKey, Tag};
 use super::error::{At, StorageError};
@@ -14,6 +11,7 @@ use super::pages::{Filler, PAGE, RowReader};
 use super::store::{Batch, Store};
 use crate::event::Event;
 use crate::id::Revision;
+use crate::ring::Ring;
 
 /// The order of all events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,9 +55,9 @@ struct Page {
 
 impl EventPages {
     /// Makes the stored events equal to the ring of a cut.
-    pub fn put(&mut self, ring: &Vector<Arc<Event>>, batch: &mut Batch) {
+    pub fn put(&mut self, ring: &Ring<Event>, batch: &mut Batch) {
         self.drop_run_past(ring, batch);
-        let newest = ring.back().map(|event| EventKey::of(event));
+        let newest = ring.back().map(EventKey::of);
         if newest <= self.last {
             return;
         }
@@ -74,12 +72,12 @@ impl EventPages {
             let key = EventKey::of(event);
             reopened.as_ref().is_some_and(|page| key >= page.first) || Some(key) > last
         };
-        self.append(&ring.skip(first_where(ring, unstored)), batch);
+        self.append(ring.iter_from(ring.partition_point(|event| !unstored(event))), batch);
         self.last = newest;
     }
 
-    fn drop_run_past(&mut self, ring: &Vector<Arc<Event>>, batch: &mut Batch) {
-        let first = ring.front().map(|event| EventKey::of(event));
+    fn drop_run_past(&mut self, ring: &Ring<Event>, batch: &mut Batch) {
+        let first = ring.front().map(EventKey::of);
         while let Some(oldest) = self.pages.front() {
             let runs_to_ring = match (self.pages.get(1), first) {
                 (Some(next), Some(first)) => next.first > first,
@@ -94,7 +92,7 @@ impl EventPages {
         }
     }
 
-    fn append(&mut self, events: &Vector<Arc<Event>>, batch: &mut Batch) {
+    fn append<'a>(&mut self, events: impl Iterator<Item = &'a Event>, batch: &mut Batch) {
         let mut emit = |bound: Vec<u8>, page: &[u8]| {
             let chunks = batch.put(Tag::Event, &bound, page);
             let first = EventKey::take(&bound).expect("the key of an event, encoded below");
@@ -103,36 +101,26 @@ impl EventPages {
         let mut filler = Filler::default();
         let mut encoded = EncodedRow::default();
         for event in events {
-            encoded.set(Tag::Event, &EventKey::of(event), event.as_ref());
+            encoded.set(Tag::Event, &EventKey::of(event), event);
             filler.push(encoded.key(), encoded.canonical(), &mut emit);
         }
         filler.finish(&mut emit);
     }
 
     /// Reads the stored events, in order.
-    pub fn load(&mut self, store: &Store) -> Result<Vec<Arc<Event>>, StorageError> {
+    pub fn load(&mut self, store: &Store) -> Result<Vec<Event>, StorageError> {
         let mut events = Vec::new();
         let damaged = |what: String| StorageError::damaged(store.dir(), "read events of", what);
         store.scan(Tag::Event, &[], &mut |key, payload, chunks| {
             let first = EventKey::take(key).ok_or_else(|| damaged(format!("{key:02x?} is no key of events")))?;
             for row in RowReader(&payload) {
                 let (_, bytes) = row.map_err(damaged)?;
-                events.push(Arc::new(codec::decode_record(bytes).at(store.dir(), "read events of")?));
+                events.push(codec::decode_record(bytes).at(store.dir(), "read events of")?);
             }
             self.pages.push_back(Page { first, bytes: payload.len(), chunks });
             Ok(true)
         })?;
-        self.last = events.last().map(|event| EventKey::of(event));
+        self.last = events.last().map(EventKey::of);
         Ok(events)
     }
-}
-
-/// The index of the first event that fits. All events after it must fit too.
-fn first_where(ring: &Vector<Arc<Event>>, fits: impl Fn(&Event) -> bool) -> usize {
-    let (mut low, mut high) = (0, ring.len());
-    while low < high {
-        let middle = low.midpoint(high);
-        if ring.get(middle).is_some_and(|event| fits(event)) { high = middle } else { low = middle + 1 }
-    }
-    low
 }

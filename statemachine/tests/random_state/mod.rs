@@ -55,9 +55,9 @@ pub fn entry(state: &mut State, random: &mut Random) {
         let what = Change::JobSubmitted { job: JobId(state.meta.next_job) };
         let (clock_ms, lives) = (state.meta.clock_ms, Vec::new());
         let event = Event { rev: state.meta.rev, sub: 0, clock_ms, wall_ms: -5, what, lives };
-        state.events.push_back(Arc::new(event));
+        state.events.push_back(event);
         if state.events.len() > 200 {
-            state.events.pop_front();
+            state.events.drop_front(1);
         }
     }
 }

@@ -166,9 +166,9 @@ impl Snapshot {
 
     fn load_events(&self, state: &mut State) -> Result<(), StorageError> {
         let path = self.dir.join("events");
-        let mut events: Vec<Arc<Event>> = Vec::new();
+        let mut events: Vec<Event> = Vec::new();
         blocks::read_rows(&path, &mut |_, _, bytes| {
-            events.push(Arc::new(codec::decode_record(bytes).at(&path, "read")?));
+            events.push(codec::decode_record(bytes).at(&path, "read")?);
             Ok(())
         })?;
         state.restore_events(events);

@@ -74,9 +74,9 @@ fn write_live(dir: &Path, state: &State, image: &StateImage, digest: u128) -> Re
 fn write_events(dir: &Path, state: &State) -> Result<FileEntry, StorageError> {
     let mut file = BlockWriter::create(&dir.join("events"))?;
     let mut bytes = Vec::new();
-    for event in &state.events {
+    for event in state.events.iter() {
         bytes.clear();
-        codec::canonical(event.as_ref(), &mut bytes);
+        codec::canonical(event, &mut bytes);
         file.push(Tag::Event, &EventKey::of(event).bytes(), &bytes)?;
     }
     Ok(FileEntry::new("events", file.finish(0)?))
