@@ -3,6 +3,7 @@
 
 mod attempts;
 mod identity;
+mod submissions;
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -398,8 +399,6 @@ macro_rules! calls {
 pub const MAX_MESSAGE: usize = 16 << 20;
 
 calls! {
-    leader_call submit_job(v1::jobs_client::JobsClient<Transport>, v1::SubmitJobRequest) -> v1::SubmitJobReply;
-    leader_call submit_jobs(v1::jobs_client::JobsClient<Transport>, v1::SubmitJobsRequest) -> v1::SubmitJobsReply;
     leader_call cancel_job(v1::jobs_client::JobsClient<Transport>, v1::CancelJobRequest) -> v1::CancelJobReply;
     leader_call hold_tasks(v1::jobs_client::JobsClient<Transport>, v1::SteerTasksRequest) -> v1::SteerJobReply;
     leader_call release_tasks(v1::jobs_client::JobsClient<Transport>, v1::SteerTasksRequest) -> v1::SteerJobReply;
