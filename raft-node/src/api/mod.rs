@@ -31,6 +31,7 @@ mod reports;
 pub mod requests;
 mod reservations;
 pub mod roll;
+mod routes;
 mod server;
 mod silence;
 mod spec;

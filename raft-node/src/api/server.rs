@@ -30,6 +30,7 @@ use proto::v1::reservations_server::ReservationsServer;
 use proto::v1::tenants_server::TenantsServer;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
+use tonic::service::Routes;
 use tonic::transport::Server;
 use tower::layer::layer_fn;
 use tower::util::{MapRequestLayer, MapResponseLayer};
@@ -39,6 +40,7 @@ use super::Api;
 use super::etcd::with_bearer;
 use super::refusals::Counted;
 use super::relay::Relay;
+use super::routes::Services;
 use super::together::Accepted;
 use crate::auth::AuthLayer;
 use crate::callers;
@@ -88,8 +90,9 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .layer(layer_fn(move |inner| Counted::new(inner, counting.clone())))
         .layer(auth)
         .http2_keepalive_interval(Some(KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE))
-        .add_service(JobsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
+        .http2_keepalive_timeout(Some(KEEP_ALIVE));
+    let jobs = JobsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST);
+    let others = Routes::default()
         .add_service(OverviewsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KeyspaceServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(LocksServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
@@ -111,8 +114,9 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .add_service(cluster_server::ClusterServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(MaintenanceServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(AuthServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
-        .add_service(AgentsServer::new(api).max_decoding_message_size(MAX_REQUEST));
-    let task = tokio::spawn(server.serve_with_incoming_shutdown(incoming, async {
+        .add_service(AgentsServer::new(api).max_decoding_message_size(MAX_REQUEST))
+        .prepare();
+    let task = tokio::spawn(server.serve_with_incoming_shutdown(Services { jobs, others }, incoming, async {
         tokio::select! {
             _ = stopped => {}
             () = trend => {}
