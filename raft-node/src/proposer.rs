@@ -1,11 +1,11 @@
 //! The only way into the log: stamps cluster time, wall time and salt, and packs concurrent commands into few entries.
 //!
-//! A command goes out at once while fewer than [`IN_FLIGHT`] entries are under way. Otherwise it waits until one of
-//! them returns, and shares the next entry with all commands that came meanwhile, so no timer gathers commands. Only
-//! an entry that is alone may wait a moment, for the plan that follows from it (`preview`). Callers decide whether to
-//! propose, and apply decides what a command does.
+//! A command goes out at once while few entries are under way. Otherwise it waits a moment, and shares the next entry
+//! with all commands that come meanwhile (`window`). An entry that is alone may wait, too, for the plan that follows
+//! from it (`preview`). Callers decide whether to propose, and apply decides what a command does.
 
 mod preview;
+mod window;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -17,19 +17,17 @@ use openraft::errors::ClientWriteError;
 use openraft::impls::ProgressResponder;
 use statemachine::storage::codec::{self, EncodedCmd, EntryHead};
 use statemachine::{Cmd, Command, Outcome};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 pub use self::preview::Preview;
 use self::preview::{Reader, may_start_a_job};
+use self::window::{Place, Window};
 use crate::clocks::Clocks;
 use crate::leadership::Leadership;
 use crate::raft::Raft;
 use crate::raft::machine::Applied;
 use crate::raft::types::{Payload, Peer, TypeConfig};
 
-/// Entries under way at once. Measured with a file log: with fewer, half the clients wait; with more, entries get
-/// small.
-pub const IN_FLIGHT: usize = 8;
 /// Most commands in one entry.
 pub const ENTRY_COMMANDS: usize = 1_000;
 /// Most bytes of commands in one entry. A larger command gets an entry of its own.
@@ -96,8 +94,7 @@ pub struct Proposer {
     leadership: watch::Receiver<Option<Leadership>>,
     obstacles: Obstacles,
     applied: watch::Receiver<Applied>,
-    /// Permits for entries under way.
-    window: Arc<Semaphore>,
+    window: Window,
     closed: Arc<AtomicBool>,
     /// Commands refused because the image was behind.
     behind: Arc<AtomicU64>,
@@ -113,7 +110,7 @@ pub struct Packer {
     leadership: watch::Receiver<Option<Leadership>>,
     applied: watch::Receiver<Applied>,
     clocks: Clocks,
-    window: Arc<Semaphore>,
+    window: Window,
     reader: Reader,
     raft: Raft,
 }
@@ -137,7 +134,7 @@ impl Proposer {
         obstacles: Obstacles,
     ) -> (Self, Packer) {
         let (sender, queue) = mpsc::channel(QUEUE);
-        let (window, reader) = (Arc::new(Semaphore::new(IN_FLIGHT)), Reader::default());
+        let (window, reader) = (Window::new(), Reader::default());
         let packer = Packer {
             queue,
             held: None,
@@ -167,7 +164,7 @@ impl Proposer {
         const LOOK: Duration = Duration::from_millis(5);
         self.closed.store(true, Ordering::Release);
         let drained = async {
-            while self.queue.capacity() < QUEUE || self.window.available_permits() < IN_FLIGHT {
+            while self.queue.capacity() < QUEUE || self.window.taken() > 0 {
                 tokio::time::sleep(LOOK).await;
             }
         };
@@ -307,11 +304,12 @@ impl Packer {
                     None => return,
                 },
             };
-            let Ok(permit) = self.window.clone().acquire_owned().await else { return };
+            let place = self.window.enter().await;
             // Lets all ready tasks run first, so that calls that arrived in the same packet get into the same entry.
             tokio::task::yield_now().await;
             let mut batch = Vec::new();
             self.fill(&mut batch, first);
+            self.gather(&mut batch).await;
             if let Some(next) = self.show(&batch).await {
                 self.fill(&mut batch, next);
             }
@@ -324,7 +322,7 @@ impl Packer {
             refuse(late, &ProposeError::NotLeader(leader_hint(&self.raft)));
             if let Some(leadership) = leadership.filter(|_| !batch.is_empty()) {
                 let head = stamp(&leadership, &self.clocks, self.level_of(&batch));
-                drop(tokio::spawn(propose(self.raft.clone(), leadership, head, batch, permit)));
+                drop(tokio::spawn(propose(self.raft.clone(), leadership, head, batch, place)));
             }
         }
     }
@@ -333,9 +331,26 @@ impl Packer {
         batch.iter().map(|waiting| waiting.level).fold(self.applied.borrow().level, u16::max)
     }
 
+    /// Adds the commands that come while the entry waits behind others, until it is full.
+    async fn gather(&mut self, batch: &mut Vec<Waiting>) {
+        let window = self.window.clone();
+        let mut has_waited = std::pin::pin!(window.gather());
+        while self.held.is_none() {
+            tokio::select! {
+                biased;
+                () = &mut has_waited => return,
+                Some(next) = self.queue.recv() => {
+                    // As for the entry's first command.
+                    tokio::task::yield_now().await;
+                    self.fill(batch, next);
+                }
+            }
+        }
+    }
+
     /// Offers a preview of the entry of these commands. Returns the first command that comes while the entry waits.
     async fn show(&mut self, batch: &[Waiting]) -> Option<Waiting> {
-        let is_alone = self.window.available_permits() == IN_FLIGHT - 1 && self.held.is_none();
+        let is_alone = self.window.taken() == 1 && self.held.is_none();
         if !is_alone || !batch.iter().any(|waiting| waiting.may_start_a_job) {
             return None;
         }
@@ -384,18 +399,12 @@ fn refuse(batch: Vec<Waiting>, err: &ProposeError) {
     }
 }
 
-/// Proposes one entry and gives each caller its outcome. The permit is the entry's place in the window.
-async fn propose(
-    raft: Raft,
-    leadership: Leadership,
-    head: EntryHead,
-    batch: Vec<Waiting>,
-    permit: OwnedSemaphorePermit,
-) {
+/// Proposes one entry and gives each caller its outcome.
+async fn propose(raft: Raft, leadership: Leadership, head: EntryHead, batch: Vec<Waiting>, place: Place) {
     let (cmds, answers): (Vec<EncodedCmd>, Vec<_>) =
         batch.into_iter().map(|waiting| (waiting.cmd, waiting.answer)).unzip();
     let result = write(&raft, &leadership, &head, cmds).await;
-    drop(permit);
+    drop(place);
     match result {
         Ok((outcomes, revision)) => {
             for (answer, outcome) in answers.into_iter().zip(outcomes) {
