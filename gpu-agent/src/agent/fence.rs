@@ -215,9 +215,13 @@ impl Fence {
         self.content.forget(token);
     }
 
+    pub fn path(&self) -> PathBuf {
+        self.dir.join(FILE)
+    }
+
     /// Writes the file, and syncs it and its directory. On a full disk it uses the reserved space.
     pub fn save(&self) -> io::Result<()> {
-        let path = self.dir.join(FILE);
+        let path = self.path();
         let write = || {
             let mut file = begin(&path)?;
             file.write_all(&encode(&self.content, &copied::own_mark(&file)?)?)?;

@@ -2,6 +2,7 @@
 //! thread, so that the fence file has one writer and a slow disk delays no heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -114,6 +115,8 @@ pub struct Launcher {
     pub fence: Fence,
     /// Attempts that the fence file on disk has, and that were not launched yet.
     pub expected: BTreeSet<u64>,
+    /// The fence file that the write for those replaced. While it is open, they don't wait for the file system to free it.
+    pub former: Option<File>,
     pub attempts: Attempts,
     pub inputs: Inputs,
     pub shims: Shims,
@@ -141,11 +144,15 @@ impl Launcher {
                 Order::Launch { mut set, mut launches } => {
                     next = gather(&orders, &mut set, &mut launches);
                     self.launch(set, launches);
+                    self.free_former();
                 }
                 Order::Forget(tokens) => {
                     // This order first comes with the answer to a registration, which has told of the gaps.
                     is_behind |= std::mem::take(&mut self.fence.content.has_gaps) || !tokens.is_empty();
                     self.forget(tokens);
+                    if self.expected.is_empty() {
+                        self.free_former();
+                    }
                 }
                 Order::TellJobs(tell) => {
                     let _ = tell.send(self.fence.content.live.values().map(|live| live.job_id).collect());
@@ -213,8 +220,19 @@ impl Launcher {
     fn expect(&mut self, set: (u32, u64), leases: &[v1::DesiredLease]) {
         let before = self.fence.content.clone();
         let noted: Vec<u64> = leases.iter().filter(|lease| self.note(lease).is_ok()).map(|lease| lease.token).collect();
+        if !noted.is_empty() && self.former.is_none() {
+            let _under_way = self.files.begin("writing the fence file", &self.fence.dir);
+            self.former = File::open(self.fence.path()).ok();
+        }
         if self.keep_notes(set, before).is_ok() {
             self.expected.extend(noted);
+        }
+    }
+
+    fn free_former(&mut self) {
+        if let Some(former) = self.former.take() {
+            let _under_way = self.files.begin("writing the fence file", &self.fence.dir);
+            drop(former);
         }
     }
 

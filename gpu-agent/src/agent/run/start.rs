@@ -286,6 +286,7 @@ impl Agent {
             runtime: self.lane.handle.clone(),
             ports_of: BTreeMap::new(),
             expected: BTreeSet::new(),
+            former: None,
             ended,
             files: self.files.clone(),
             membership: self.identity.membership.clone(),
