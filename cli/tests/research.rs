@@ -104,6 +104,12 @@ fn a_chain_is_run_again_in_its_order(cluster: &Cluster) {
 }
 
 fn a_failure_leads_to_its_output(cluster: &Cluster) {
+    let lacking = cluster.ares(&["submit", "--", "no-such-program"]).ok().out;
+    cluster.until_state(lacking.trim_end(), "FAILED");
+    cluster.ares(&["logs", lacking.trim_end()]).says(&["could not start on", "no-such-program"]);
+    let scattered = cluster.submit(&["--array", "0-16:2", "--retries", "0"], "false");
+    cluster.ares(&["wait", &scattered]).code(1).says(&["how the output of the first failed tasks ends"]);
+
     let gang = cluster.submit(&["--ranks-per-node", "2", "--retries", "0"], "[ $RANK = 0 ] && exec sleep 600; exit 3");
     cluster.ares(&["wait", &gang]).code(3);
     cluster.ares(&["logs", &gang]).ok().says(&[&format!("rank 1 failed: ares logs {gang} -r 1")]);

@@ -122,9 +122,10 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
         if let Some(told) = unstarted(client, job.id, tasks.first()?.first).await {
             return Some(told);
         }
+        let which = if tasks.len() > NAMED { "the first failed tasks" } else { "failed tasks" };
         let tasks = all_indexes(&tasks[..tasks.len().min(NAMED)]);
         return Some(format!(
-            "ares logs -n 20 {}_{tasks} shows how the output of failed tasks ends{}.",
+            "ares logs -n 20 {}_{tasks} shows how the output of {which} ends{}.",
             job.id,
             caveat(job)
         ));
