@@ -32,9 +32,10 @@ def sizes():
 
 
 def of_shims(cluster):
-    """Valgrind can't follow a fork into a PID namespace, so these are samples of many tasks."""
+    """Valgrind can't follow a fork into a PID namespace, so these are samples of many tasks: of their time, and of their page faults.
+    The latter find functions that are too brief for the clock, but only the first one in each part of the program."""
     samples = cluster.dir / "samples"
-    record = ["perf", "record", "--all-cpus", "--event", "cpu-clock:u", "--freq", "20000", "--output", samples, "--"]
+    record = ["perf", "record", "--all-cpus", "--event", "cpu-clock/freq=20000/u,page-faults/period=7/u", "--output", samples, "--"]
     output(*record, ARES, "wait", str(cluster.ares("submit", "--array", "0-3999", "--", "true")), env=cluster.env)
     lines = output("perf", "script", "--no-demangle", "--input", samples, "--fields", "comm,ip,sym").splitlines()
     return {words[2] for words in map(str.split, lines) if len(words) == 3 and words[0] == "exe"}
@@ -49,6 +50,11 @@ def of_commands(cluster):
     return symbols
 
 
+def noted(title):
+    """The patterns of a part of the file. Samples miss some functions, which a run with the program linked anew adds."""
+    return set(FILE.read_text().partition(f"# {title}\n")[2].partition("\n\n")[0].split())
+
+
 def layout(_options):
     with Cluster(agents=1) as cluster:
         found = {"shims": of_shims(cluster), "commands": of_commands(cluster)}
@@ -57,7 +63,8 @@ def layout(_options):
         found["commands with TLS"] = of_commands(cluster)
     size, parts, taken = sizes(), [HEAD], set()
     for title, symbols in found.items():
-        patterns = (set(map(pattern, symbols)) & size.keys()) - taken
+        known = noted(title) if title == "shims" else set()
+        patterns = ((set(map(pattern, symbols)) | known) & size.keys()) - taken
         taken |= patterns
         # The small ones first: most of a large one does not run.
         parts.append("\n".join([f"# {title}", *sorted(patterns, key=lambda name: (size[name].bit_length(), name))]))
