@@ -107,6 +107,8 @@ fn a_failure_leads_to_its_output(cluster: &Cluster) {
     let lacking = cluster.ares(&["submit", "--", "no-such-program"]).ok().out;
     cluster.until_state(lacking.trim_end(), "FAILED");
     cluster.ares(&["logs", lacking.trim_end()]).says(&["could not start on", "no-such-program"]);
+    let all = cluster.ares(&["submit", "--array", "0-1", "--", "no-such-program"]).ok().out;
+    cluster.ares(&["logs", "-f", all.trim_end()]).says(&["_0: ", "_1: ", "could not start on"]);
     let scattered = cluster.submit(&["--array", "0-16:2", "--retries", "0"], "false");
     cluster.ares(&["wait", &scattered]).code(1).says(&["how the output of the first failed tasks ends"]);
 

@@ -66,6 +66,7 @@ pub async fn each_attempt(
     let mut last_token = 0;
     let mut last_reason = String::new();
     let mut last_over = 0;
+    let task = which.task.map(|task| format!("{task}: ")).unwrap_or_default();
     loop {
         let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output: true }).await;
         let mut updates = follower.call(job_id, watch).await.map_err(|error| known(error, job_id))?;
@@ -102,7 +103,6 @@ pub async fn each_attempt(
                 // first.
                 let is_followed = which.follow && !ended;
                 let attempt = which_attempt(&job).filter(|_| which.attempt.is_none() && !which.is_own);
-                let task = which.task.map(|task| format!("{task}: ")).unwrap_or_default();
                 let attempt = attempt.map(|attempt| format!("{task}{attempt}"));
                 attempt.iter().filter(|_| is_followed).for_each(|attempt| eprintln!("{attempt}"));
                 let telling = async {
@@ -131,6 +131,9 @@ pub async fn each_attempt(
                 .advise(then));
             }
             if ended || !which.follow {
+                // Its log may be there, and empty.
+                let read = job.attempts.iter().find(|attempt| attempt.token == last_token && !which.is_own);
+                read.and_then(could_not_start).iter().for_each(|why| eprintln!("{task}{}.", sentence(why)));
                 return Ok(());
             }
         }

@@ -16,7 +16,6 @@ use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome, sentence};
 use crate::selectors::{JobRef, Word};
 use crate::slurm::seen::never_started;
-use crate::texts::attempts::could_not_start;
 use crate::texts::end::failed_rank;
 
 #[derive(Debug, clap::Args)]
@@ -95,9 +94,6 @@ async fn print(follower: &Follower, word: Word, which: Which) -> Outcome {
         job = look(follower, job.id).await.unwrap_or_default();
     }
     let is_newest = job.token == 0 && which.attempt.is_none();
-    if let Some(why) = job.attempts.last().and_then(could_not_start).filter(|_| is_newest) {
-        eprintln!("{}.", sentence(&why));
-    }
     if let Some(rank) = failed_rank(&job).filter(|rank| is_newest && !which.all_ranks && *rank != which.rank) {
         eprintln!(
             "This is rank {}, and rank {rank} failed: ares logs {named} -r {rank} shows what it wrote.",
