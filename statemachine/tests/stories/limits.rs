@@ -88,6 +88,7 @@ fn jobs_that_ended_count_no_more_and_the_default_came_with_level_2() {
         let owner = (TenantId(0), newest(&world).user);
         let mut state = world.state.clone();
         state.index.live.insert(owner, u32::try_from(USER_PENDING).unwrap());
+        state.tenants.update(&owner.0, |tenant| tenant.live_jobs = USER_PENDING);
         let body = Command::SubmitJob(Box::new(one_gpu()));
         let cmds = vec![Cmd { request: None, actor: "ada".into(), body }];
         let entry = Entry { level, clock_ms: 1_000, wall_ms: WALL0, salt: 1, cmds };
