@@ -19,7 +19,7 @@ use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::why;
 use site::{Site, gpus, hgx, mock_v100, on_nodes};
 use statemachine::spec::Shape;
-use statemachine::{JobId, State, Token};
+use statemachine::{JobId, State, TenantId, Token};
 
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;
@@ -169,6 +169,8 @@ fn cpu_time() -> Duration {
 
 fn machines(count: usize) -> Site {
     let mut site = Site::default();
+    // One user submits nearly all jobs.
+    site.state.tenants.update(&TenantId(0), |tenant| tenant.policy.max_pending_per_user = Some(0));
     (0..count).for_each(|n| {
         site.join(&format!("n{n:05}"), hgx("h100"));
     });
