@@ -150,8 +150,10 @@ impl State {
 
     /// How the task ended for which the id was set aside, if it ended without a start.
     pub(crate) fn end_of_unbegun(&self, id: JobId) -> Option<TaskOutcome> {
-        let (progress, number) = self.among_unbegun(id)?;
-        Some(progress.end_of(number)?.0)
+        match self.among_unbegun(id) {
+            Some((progress, number)) => Some(progress.end_of(number)?.0),
+            None => Some(self.ended_unbegun(id)?.0),
+        }
     }
 
     /// The indexes of an array's tasks that ended in one of these ways. `job`: its record, which may have left memory.

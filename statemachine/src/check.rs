@@ -40,6 +40,7 @@ impl State {
         self.check_strays()?;
         self.check_names()?;
         self.check_shared_bodies()?;
+        self.check_unbegun()?;
         self.check_open_tasks()?;
         self.check_tenants()?;
         self.check_claims()?;
@@ -341,6 +342,24 @@ impl State {
             let Some(array) = row.body_in() else { continue };
             let kept = self.bodies.contains(&array) || self.ended_job(array).is_some();
             must(kept, "nothing_lost", || format!("job {id} has its body in array {array}, which is gone"))?;
+        }
+        Ok(())
+    }
+
+    /// Tasks that never became jobs are noted once, and no job has the id of one.
+    fn check_unbegun(&self) -> Result<(), Violation> {
+        let mut free = 0;
+        for (chunk, ended) in self.ended.iter() {
+            for (place, unbegun) in &ended.unbegun {
+                let first = (chunk << 8) | u64::from(*place);
+                let end = first + u64::from(unbegun.tasks);
+                let is_job = self.jobs.range(JobId(first)..JobId(end)).next().is_some()
+                    || self.ended_before(JobId(end)).is_some_and(|job| job.0 >= first);
+                must(free <= first && first < end && !is_job, "array_counts", || {
+                    format!("the ids from {first} on are noted as {unbegun:?}, but some have another end")
+                })?;
+                free = end;
+            }
         }
         Ok(())
     }

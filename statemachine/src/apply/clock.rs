@@ -5,6 +5,7 @@ use super::{calendar, cancel, dependents, node_admin, peers, requests, restore, 
 use crate::ctx::Ctx;
 use crate::id::*;
 use crate::record::*;
+use crate::spans::count;
 use crate::state::{State, TimerKind};
 use crate::storage;
 use crate::transition::{self, By};
@@ -81,6 +82,7 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
         state.index.body_bytes = state.index.body_bytes.saturating_sub(bytes);
         let bucket = retain::archive_bucket(state.meta.clock_ms);
         let newest_wall_ms = state.meta.wall_ms;
+        note_unbegun(state, id, &job.value, bucket);
         let row = HistoryRow { id, job, body, task, bucket };
         let mut sum = state.buckets.get(&bucket).copied().unwrap_or_default();
         sum.add(&row, newest_wall_ms, state.meta.level);
@@ -91,6 +93,18 @@ fn archive(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
         state.ended.insert(chunk, ended);
         state.archived.insert(id, std::sync::Arc::new(row));
     });
+}
+
+/// Keeps the outcomes of those tasks of an array that have no rows of their own.
+fn note_unbegun(state: &mut State, id: JobId, job: &Job, bucket: u32) {
+    let Some((array, progress)) = job.array().filter(|_| state.meta.level >= 2) else { return };
+    for (first, last) in progress.cancelled.iter().copied().chain(progress.unbegun(array)) {
+        let Some((outcome, _)) = progress.end_of(first) else { continue };
+        let (chunk, place) = ended_place(id.nth_task(first));
+        let mut ended = state.ended.get(&chunk).cloned().unwrap_or_default();
+        ended.unbegun.insert(place, Unbegun { tasks: count(&[(first, last)]), outcome, bucket });
+        state.ended.insert(chunk, ended);
+    }
 }
 
 /// Where `ended` keeps a job: the chunk, and the place in it.
@@ -129,6 +143,18 @@ impl State {
         let (chunk, place) = ended_place(job);
         let found = *self.ended.get(&chunk)?.jobs.get(&place)?;
         (!self.meta.retiring.contains_key(&found.1)).then_some(found)
+    }
+
+    /// The same for a task that never became a job, whose array left memory.
+    pub(crate) fn ended_unbegun(&self, task: JobId) -> Option<(TaskOutcome, u32)> {
+        let (chunk, place) = ended_place(task);
+        // No chunk lies wholly among such tasks, so they begin in this one or in the one before it.
+        let (first, found) = self.ended.range(..=chunk).rev().take(2).find_map(|(at, ended)| {
+            let (place, found) = ended.unbegun.range(..=if *at == chunk { place } else { u8::MAX }).next_back()?;
+            Some(((at << 8) | u64::from(*place), found))
+        })?;
+        let is_known = task.0 - first < u64::from(found.tasks) && !self.meta.retiring.contains_key(&found.bucket);
+        is_known.then_some((found.outcome, found.bucket))
     }
 
     /// Of the jobs that left memory, the last one with a lower id.

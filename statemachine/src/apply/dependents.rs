@@ -132,7 +132,8 @@ fn delay_end_ms(state: &State, after: &After) -> i64 {
 fn started_wall_ms(state: &State, id: JobId) -> i64 {
     let now_ms = state.meta.wall_ms;
     let Some(job) = state.jobs.get(&id) else {
-        let bucket = state.ended_job(id).and_then(|(_, bucket)| state.buckets.get(&bucket));
+        let ended = state.ended_job(id).or_else(|| state.ended_unbegun(id));
+        let bucket = ended.and_then(|(_, bucket)| state.buckets.get(&bucket));
         return bucket.map_or(now_ms, |bucket| bucket.newest_wall_ms.min(now_ms));
     };
     let granted_ms = state.tasks.get(&TaskKey::only(id)).and_then(|task| match &task.value {

@@ -6,6 +6,7 @@
 
 use crate::command::{Code, Rejection, Reply};
 use crate::ctx::DONE;
+use crate::record::Ended;
 use crate::state::{HOUR_MS, State};
 
 /// The history bucket of a job archived at this cluster time: one bucket an hour.
@@ -44,11 +45,14 @@ pub(super) fn clear_dropped(state: &mut State, steps: u32) {
             state.meta.retiring.remove(&bucket);
             continue;
         };
-        let named = state.ended.get(&chunk).is_some_and(|ended| ended.jobs.values().any(|job| job.1 == bucket));
-        if named {
+        let names = |ended: &Ended| {
+            ended.jobs.values().any(|job| job.1 == bucket) || ended.unbegun.values().any(|tasks| tasks.bucket == bucket)
+        };
+        if state.ended.get(&chunk).is_some_and(names) {
             let empty = state.ended.update(&chunk, |ended| {
                 ended.jobs.retain(|_, job| job.1 != bucket);
-                ended.jobs.is_empty()
+                ended.unbegun.retain(|_, tasks| tasks.bucket != bucket);
+                ended.jobs.is_empty() && ended.unbegun.is_empty()
             });
             if empty == Some(true) {
                 state.ended.remove(&chunk);

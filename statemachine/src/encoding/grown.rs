@@ -127,6 +127,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 98, of: "Holds", name: "elsewhere", level: 2 },
     Field { number: 99, of: "Holds", name: "partners", level: 2 },
     Field { number: 100, of: "AttemptRow", name: "stay", level: 2 },
+    Field { number: 101, of: "Ended", name: "unbegun", level: 2 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

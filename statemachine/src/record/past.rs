@@ -14,6 +14,18 @@ use crate::id::*;
 pub struct Ended {
     /// (job id modulo 256) -> (outcome, bucket), for jobs that left memory.
     pub jobs: BTreeMap<u8, (TaskOutcome, u32)>,
+    /// By the first id modulo 256, for arrays that left memory. The last of them may reach into later chunks.
+    #[serde(with = "Grown::<101>")]
+    pub unbegun: BTreeMap<u8, Unbegun>,
+}
+
+/// Tasks of an array with consecutive ids, which ended before they became jobs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unbegun {
+    pub tasks: u32,
+    pub outcome: TaskOutcome,
+    /// Of the array's history row.
+    pub bucket: u32,
 }
 
 /// Totals of an hour of history, which is dropped as a whole.

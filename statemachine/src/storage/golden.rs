@@ -240,7 +240,10 @@ fn records_are_encoded_as_they_were() {
         golden.record(&format!("request.{reply:?}"), &Request { body: 1 << 99, reply, bucket: 4, ahead: false });
     }
     golden.record("request.ahead", &Request { body: 1 << 99, reply: StoredReply::Done, bucket: 4, ahead: true });
-    golden.record("ended", &Ended { jobs: OUTCOMES.iter().zip(250u8..).map(|(out, job)| (job, (*out, 9))).collect() });
+    let jobs = OUTCOMES.iter().zip(250u8..).map(|(out, job)| (job, (*out, 9))).collect();
+    golden.record("ended", &Ended { jobs, ..Ended::default() });
+    let unbegun = [(250, Unbegun { tasks: 70_000, outcome: TaskOutcome::Skipped, bucket: 9 })].into();
+    golden.record("ended.unbegun", &Ended { unbegun, ..Ended::default() });
     golden.record(
         "bucket",
         &Bucket {

@@ -72,6 +72,49 @@ fn cancelled_tasks_never_begin_and_the_others_go_on() {
 }
 
 #[test]
+fn a_task_that_never_began_is_known_as_long_as_its_array() {
+    let mut world = World::new();
+    let failed = world.submit(one_gpu());
+    let id = world.submit(array(&[(0, 1_999)], &[(AfterKind::Ok, failed)]));
+    assert_eq!(cancel(&mut world, id, &[(3, 3), (700, 1_500)]), Ok(()));
+    world.run(Command::Cancel { job: failed });
+    let behind = |world: &mut World, kind, job| {
+        let mut child = one_gpu();
+        child.spec.terms = Some(Box::new(Terms { after: vec![After { kind, job }], ..Terms::default() }));
+        match world.run(Command::SubmitJob(Box::new(child))) {
+            Outcome::Done(Reply::Stored(StoredReply::Job(child))) => Ok(world.shown(child)),
+            other => Err(World::code(&other)),
+        }
+    };
+    let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::NotOk, AfterKind::Started { delay_ms: 0 }];
+    let (skipped, cancelled) = ([0, 2, 4, 699, 1_501, 1_999], [3, 700, 1_100, 1_500]);
+    for is_in_memory in [true, false] {
+        world.wait(if is_in_memory { 1 } else { world.state.meta.settings.linger_ms + 10 });
+        assert_eq!(world.state.jobs.contains(&id), is_in_memory);
+        for task in skipped.into_iter().chain(cancelled).map(|nth| id.nth_task(nth)) {
+            let shown = kinds.map(|kind| behind(&mut world, kind, task));
+            assert_eq!(shown, ["SKIPPED", "PENDING", "PENDING", "PENDING"].map(|state| Ok(state.to_owned())));
+        }
+        for (tasks, end) in [(&skipped[..], "SKIPPED"), (&cancelled[..], "CANCELLED")] {
+            for job in tasks.iter().map(|nth| id.nth_task(*nth)) {
+                let refused = Err((Code::AlreadyEnded, format!("job {job} has ended: {end}")));
+                assert_eq!(answer(world.run(Command::Requeue { job })), refused);
+            }
+        }
+    }
+    let unknown = Err(Some(Code::DependencyUnknown));
+    let unused = JobId(world.state.meta.next_job);
+    assert_eq!(behind(&mut world, AfterKind::Any, unused), unknown);
+    assert_eq!(world.state.check(), Ok(()));
+
+    world.wait(3_600_000);
+    assert_eq!(answer(world.run(Command::Retain { bucket: 0 })), Ok(()));
+    assert_eq!(behind(&mut world, AfterKind::Any, id.nth_task(1_100)), unknown);
+    world.wait(1);
+    assert!(world.state.ended.iter().all(|(_, ended)| ended.unbegun.is_empty()));
+}
+
+#[test]
 fn the_array_ends_when_no_task_is_left() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 8));
