@@ -186,7 +186,7 @@ pub(crate) struct Line<'a> {
 
 /// Jobs of one kin.
 struct Kindred<'a> {
-    guess_ms: u64,
+    alike: Alike,
     head: Waiter,
     /// Of the head, as it stands in `Line::heads`.
     rank: Rank,
@@ -197,6 +197,15 @@ struct Kindred<'a> {
     last: Option<(Kin, (u64, JobId))>,
     /// An array that has just started a task and has another: it stands apart from its kin.
     again: bool,
+}
+
+/// What the ranks of all jobs of a kin have in common, for as long as a walk lasts.
+#[derive(Clone, Copy)]
+struct Alike {
+    guess_ms: u64,
+    /// Attempts of the user: now, and at the last cycle.
+    running: u32,
+    had: u32,
 }
 
 /// Looks up jobs by ascending ids: a few steps from the last one cost less than a new look-up.
@@ -265,16 +274,15 @@ impl<'a> Line<'a> {
     pub fn first_that(&self, fits: &dyn Fn(&Job) -> bool, skip: &BTreeSet<QueueKey>) -> VecDeque<QueueKey> {
         let state = self.state;
         let here = self.heads.iter().map(|(_, kin)| &self.kin[*kin]);
-        let here = here.map(|kin| (kin.head, kin.guess_ms, kin.again));
-        let guess_ms = |first: &Waiter| state.guess_ms(first.kin.user, first.kin.limit_ms);
-        let below = kin_below(state, self.passed.level).map(|first| (first, guess_ms(&first), false));
+        let here = here.map(|kin| (kin.head, kin.alike, kin.again));
+        let below = kin_below(state, self.passed.level).map(|first| (first, self.alike(first.kin), false));
         let mut found: Vec<(Kin, Rank, QueueKey)> = Vec::new();
-        for (first, guess_ms, again) in here.chain(below).take(KIN_LOOKS) {
+        for (first, alike, again) in here.chain(below).take(KIN_LOOKS) {
             let behind = state.index.kins.behind(first).take(if again { 0 } else { JOB_LOOKS });
             for waiter in std::iter::once(first).chain(behind) {
                 let job = state.jobs.get(&waiter.job).map(|job| &job.value);
                 if job.is_some_and(fits) && (again || !skip.contains(&waiter.key())) {
-                    found.push((waiter.kin.level(), self.rank(&waiter, job, guess_ms, again), waiter.key()));
+                    found.push((waiter.kin.level(), self.rank(&waiter, job, alike, again), waiter.key()));
                 }
             }
         }
@@ -318,18 +326,18 @@ impl<'a> Line<'a> {
         self.kin_of(job.user).into_iter().for_each(|kin| self.rank_again(kin));
         if goes_on {
             let head = Waiter { kin: Kin::of(job, None), seq: job.seq, job: id };
-            let guess_ms = self.state.guess_ms(job.user, job.spec.limit_ms);
-            let rank = self.rank(&head, Some(job), guess_ms, true);
+            let alike = self.alike(head.kin);
+            let rank = self.rank(&head, Some(job), alike, true);
             let rows = Rows { state: self.state, at: JobId(0), behind: None };
             let behind = Some(Box::new(std::iter::empty()) as Box<dyn Iterator<Item = Waiter>>);
-            self.join(Kindred { guess_ms, head, rank, job: Some(job), behind, rows, last: None, again: true });
+            self.join(Kindred { alike, head, rank, job: Some(job), behind, rows, last: None, again: true });
         }
     }
 
     /// Ranks the head of a kin anew.
     fn rank_again(&mut self, kin: usize) {
-        let Kindred { head, rank: before, job, guess_ms, again, .. } = self.kin[kin];
-        let rank = self.rank(&head, job, guess_ms, again);
+        let Kindred { head, rank: before, job, alike, again, .. } = self.kin[kin];
+        let rank = self.rank(&head, job, alike, again);
         if rank != before {
             self.heads.remove(&(before, kin));
             self.heads.insert((rank, kin));
@@ -349,10 +357,14 @@ impl<'a> Line<'a> {
         self.of_users.range((user, 0)..=(user, usize::MAX)).map(|(_, kin)| *kin).collect()
     }
 
-    /// `again`: this walk has started a task of the array.
-    fn rank(&self, waiter: &Waiter, job: Option<&Job>, guess_ms: u64, again: bool) -> Rank {
-        let running = |holders: &Holders| holders.get(&(waiter.kin.tenant, waiter.kin.user)).copied().unwrap_or(0);
+    fn alike(&self, kin: Kin) -> Alike {
+        let running = |holders: &Holders| holders.get(&(kin.tenant, kin.user)).copied().unwrap_or(0);
         let (running, had) = (running(&self.state.index.holders), running(&self.memory.holders));
+        Alike { guess_ms: self.state.guess_ms(kin.user, kin.limit_ms), running, had }
+    }
+
+    /// `again`: this walk has started a task of the array.
+    fn rank(&self, waiter: &Waiter, job: Option<&Job>, Alike { guess_ms, running, had }: Alike, again: bool) -> Rank {
         let started = self.started.get(&waiter.kin.user).copied().unwrap_or(0);
         let behind = waiter.kin.level() == self.passed.level;
         let rank = Rank { behind, ..rank(self.state, waiter, job, guess_ms) };
@@ -394,8 +406,8 @@ impl<'a> Line<'a> {
         let behind = of_kin.behind.get_or_insert_with(|| Box::new(state.index.kins.behind(head)));
         if let Some(next) = behind.find(|other| skip.is_empty() || !skip.contains(&other.key())) {
             (of_kin.head, of_kin.job) = (next, of_kin.rows.get(next.job));
-            let (job, guess_ms) = (of_kin.job, of_kin.guess_ms);
-            let rank = self.rank(&next, job, guess_ms, false);
+            let (job, alike) = (of_kin.job, of_kin.alike);
+            let rank = self.rank(&next, job, alike, false);
             self.kin[kin].rank = rank;
             self.heads.insert((rank, kin));
         } else {
@@ -438,7 +450,7 @@ impl<'a> Line<'a> {
         let (state, level) = (self.state, self.passed.level);
         self.told = self.told_here(skip);
         self.has_array = false;
-        let mut guess: Option<(UserId, u64, u64)> = None;
+        let mut before: Option<(UserId, u64, Alike)> = None;
         for waiter in state.index.kins.firsts(level).take_while(|waiter| waiter.kin.level() == level) {
             let stands = |other: &Waiter| !skip.contains(&other.key());
             let first = match self.passed.last.get(&waiter.kin) {
@@ -450,13 +462,13 @@ impl<'a> Line<'a> {
             };
             if let Some(first) = first {
                 let (user, limit_ms) = (waiter.kin.user, waiter.kin.limit_ms);
-                let known = guess.filter(|(of, limit, _)| (*of, *limit) == (user, limit_ms));
-                let guess_ms = known.map_or_else(|| state.guess_ms(user, limit_ms), |(.., guess_ms)| guess_ms);
-                guess = Some((user, limit_ms, guess_ms));
+                let known = before.filter(|(of, limit, _)| (*of, *limit) == (user, limit_ms));
+                let alike = known.map_or_else(|| self.alike(waiter.kin), |(.., alike)| alike);
+                before = Some((user, limit_ms, alike));
                 let mut rows = Rows { state, at: JobId(0), behind: None };
                 let job = rows.get(first.job);
-                let rank = self.rank(&first, job, guess_ms, false);
-                self.join(Kindred { guess_ms, head: first, rank, job, behind: None, rows, last: None, again: false });
+                let rank = self.rank(&first, job, alike, false);
+                self.join(Kindred { alike, head: first, rank, job, behind: None, rows, last: None, again: false });
             }
         }
         let heads = || self.heads.iter().map(|(_, kin)| *kin);
