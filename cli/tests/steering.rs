@@ -3,6 +3,21 @@
 use crate::cluster::Cluster;
 use rustix::process::{Signal, kill_process};
 
+/// Short cycles serve the front of such a queue all the time, and only a long one comes to its end.
+#[test]
+fn jobs_start_at_both_ends_of_a_long_queue() {
+    let cluster = Cluster::with_machines();
+    cluster.ares(&["bench", "submit", "--no-check", "--clients", "2", "--batch", "500", "--jobs", "5000"]).ok();
+    let first = cluster.submit(&["--priority", "1", "--array", "0-99999%2"], "true");
+    cluster.until("the first tasks have ended", |cluster| {
+        cluster.json(&["show", &format!("{first}_3")])["state"] == "SUCCEEDED"
+    });
+    let behind = || cluster.until_state(&cluster.submit(&["--priority=-1"], "true"), "SUCCEEDED");
+    behind();
+    cluster.ares(&["cancel", &first]).ok();
+    behind();
+}
+
 #[test]
 fn jobs_and_machines_do_as_they_are_told() {
     let mut cluster = Cluster::with_machines();

@@ -84,6 +84,11 @@ class Cluster:
     def bench(self, *args):
         return subprocess.Popen([ARES, "bench", *args, "-o", "json"], env=self.env, stdout=subprocess.PIPE)
 
+    def fill_queue(self, jobs):
+        """With jobs that never start."""
+        self.bench("submit", "--no-check", "--batch", "10", "--seconds", "600", "--jobs", str(jobs)).communicate()
+        time.sleep(3)
+
     def become(self, user):
         """Clients call as this user from now on: the waiting jobs of each are limited."""
         if self.env.get("ARES_CA"):

@@ -71,8 +71,7 @@ def failover(cluster, options):
 
 def start(cluster, options):
     if options.jobs:
-        cluster.bench("submit", "--no-check", "--batch", "10", "--seconds", "600", "--jobs", str(options.jobs)).communicate()
-        time.sleep(3)
+        cluster.fill_queue(options.jobs)
     out, _ = cluster.bench("start", "--jobs", "100").communicate()
     say(figure="start", waiting=options.jobs or 0, **json.loads(out))
 

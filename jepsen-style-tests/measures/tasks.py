@@ -59,11 +59,15 @@ def tasks(options):
     with Cluster(agents=options.machines or 1) as cluster:
         count = options.jobs or 2_000
         indexes = f"0-{count - 1}" + (f"%{options.at_once}" if options.at_once else "")
+        first = []
+        if options.waiting:
+            cluster.fill_queue(options.waiting)
+            first = ["--priority", "1"]
         for _ in range(options.rounds or 3):
             floor = floor_per_s(1_000)
             used = lambda: (machine_cpu_s(), sum(cluster.cpu_all_s()), sum(map(cpu_s, cluster.agents)))
             before, began = used(), time.monotonic()
-            array = cluster.ares("submit", "--array", indexes, "--", "true")
+            array = cluster.ares("submit", "--array", indexes, *first, "--", "true")
             if subprocess.run([ARES, "wait", str(array)], env=cluster.env, capture_output=True).returncode != 0:
                 sys.exit("not all tasks succeeded")
             per_s = count / (time.monotonic() - began)
@@ -72,5 +76,5 @@ def tasks(options):
             beside = {"hyperqueue_per_s": round(peer), "ratio": round(per_s / peer, 2)} if peer else {}
             if hq := options.hq and hq_per_s(options.hq, count, cluster):
                 beside |= {"hq_per_s": round(hq), "hq_ratio": round(per_s / hq, 2)}
-            say(figure="tasks", tasks=count, machines=len(cluster.agents), at_once=options.at_once, per_s=round(per_s),
-                floor_per_s=round(floor), cpu_ms=whole, replicas_cpu_ms=replicas, agents_cpu_ms=agents, **beside)
+            say(figure="tasks", tasks=count, machines=len(cluster.agents), at_once=options.at_once, waiting=options.waiting or 0,
+                per_s=round(per_s), floor_per_s=round(floor), cpu_ms=whole, replicas_cpu_ms=replicas, agents_cpu_ms=agents, **beside)

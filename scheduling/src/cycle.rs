@@ -29,6 +29,8 @@ pub struct Limits {
     /// Looks at a machine or a task: some hundred nanoseconds each, but deterministic, unlike time.
     pub steps: u64,
     pub places: usize,
+    /// Tasks that are looked at and don't start.
+    pub passed: usize,
     /// Planned starts of each pool, which is the tasks that accept the same types of GPUs. `None` = by the settings.
     pub planned_starts: Option<u32>,
     /// Continue where an earlier cycle over the same state stopped. `None` = from the front.
@@ -44,6 +46,11 @@ impl Limits {
     pub fn of_leader() -> Self {
         Self { in_brief: true, ..Self::default() }
     }
+
+    /// Those of a cycle that ends behind the first tasks that don't start. Until there it plans as a whole cycle does.
+    pub fn of_front(&self, passed: usize) -> Self {
+        Self { passed, after: None, memory: self.memory.clone(), ..*self }
+    }
 }
 
 impl Default for Limits {
@@ -51,6 +58,7 @@ impl Default for Limits {
         Self {
             steps: 500_000,
             places: PLACES_PER_COMMAND,
+            passed: usize::MAX,
             planned_starts: None,
             after: None,
             memory: Arc::default(),
@@ -143,8 +151,8 @@ impl<'a> Ask<'a> {
 pub(crate) type Asking<'a> = (Inside, &'a Shape, Option<u64>, TenantId, bool, Option<i32>);
 
 /// Tasks that wait for the same machines: reservation, whether they need no GPUs, accepted types, the machines that the
-/// user selected.
-pub(crate) type Pool = (Inside, bool, Vec<GpuTypeId>, Selector);
+/// user selected, if any.
+pub(crate) type Pool = (Inside, bool, Vec<GpuTypeId>, Option<Selector>);
 
 #[derive(Default)]
 pub(crate) struct Tries<'a> {

@@ -98,7 +98,7 @@ impl<'a> Cycle<'a> {
         loop {
             // At least one task, so that even the smallest budget gets through the queue.
             let exhausted = self.steps >= limits.steps && looked > 0;
-            if exhausted || self.plan.places.len() >= limits.places {
+            if exhausted || self.plan.places.len() >= limits.places || self.plan.reasons.len() >= limits.passed {
                 self.plan.unfinished = order.has_more();
                 break;
             }
@@ -601,7 +601,7 @@ fn pool_of(inside: Inside, shape: &Shape) -> Pool {
     let mut types = shape.gpu_types.to_vec();
     types.sort_unstable();
     // An account that some machine lacks makes no pool of its own: each user of such a machine would have one.
-    let machines = shape.machines.as_deref().map(Selector::asked).unwrap_or_default();
+    let machines = shape.machines.as_deref().map(Selector::asked).filter(|asked| *asked != Selector::default());
     (inside, shape.gpus_per_node() == 0, types, machines)
 }
 

@@ -16,6 +16,10 @@ use super::world::World;
 
 const PLAN_US: u64 = 1_000;
 const PLAN_IDLE_US: u64 = 2_000_000;
+/// No queue here is long, so one cycle in so many counts as long: for a while short ones follow, with a front of few jobs.
+const LONG: u64 = 8;
+const REST_US: u64 = 300_000;
+const FRONT: usize = 3;
 
 #[derive(Default)]
 pub struct Planner {
@@ -33,6 +37,9 @@ pub struct Planner {
     /// Something changed while a cycle was under way.
     woken: bool,
     reached: Option<scheduling::order::Position>,
+    rests_until: u64,
+    /// The cycle under way has looked at the first jobs alone.
+    is_front: bool,
 }
 
 impl Planner {
@@ -55,7 +62,7 @@ impl World {
     fn plan_after(&mut self, at: usize, wait: u64) {
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
         leadership.planner.serial += 1;
-        leadership.planner.due = wait < PLAN_IDLE_US;
+        leadership.planner.due = wait <= PLAN_US;
         let (id, serial) = (leadership.id, leadership.planner.serial);
         self.after(wait, Event::Plan { replica: at, leadership: id, serial });
     }
@@ -78,12 +85,20 @@ impl World {
         if planner.settled.as_mut().is_some_and(|settled| settled.still_holds(&replica.state, &unheard)) {
             return self.plan_after(at, PLAN_IDLE_US);
         }
-        let made = plan(&replica.state, &mut planner.cache, &planner.limits, &unheard);
+        let rests = now < planner.rests_until;
+        let limits = if rests { planner.limits.of_front(FRONT) } else { planner.limits.clone() };
+        let made = plan(&replica.state, &mut planner.cache, &limits, &unheard);
         let apart = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::Topology { .. }));
         let set_aside = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::SetAside { .. }));
-        planner.settled = Settled::after(&made, &planner.limits, &replica.state, unheard);
-        planner.reached = made.reached.clone();
-        planner.limits.memory = made.memory(&replica.state);
+        planner.settled = Settled::after(&made, &limits, &replica.state, unheard);
+        planner.is_front = rests && made.unfinished;
+        if !planner.is_front {
+            planner.reached = made.reached.clone();
+            planner.limits.memory = made.memory(&replica.state);
+            planner.rests_until = if serial.is_multiple_of(LONG) { now + REST_US } else { 0 };
+        } else if !made.places.is_empty() {
+            self.sometimes.hit("a short cycle started a job between two long ones");
+        }
         planner.busy = true;
         planner.woken = false;
         for gang in made.places.iter().filter(|place| place.parts.len() > 1) {
@@ -180,6 +195,11 @@ impl World {
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
         let planner = &mut leadership.planner;
         planner.busy = false;
+        if planner.is_front {
+            let left = planner.rests_until.saturating_sub(self.now);
+            let idle = planner.placed == 0 && !planner.woken;
+            return self.plan_after(at, if idle { left.max(PLAN_US) } else { PLAN_US });
+        }
         planner.limits.after = if planner.unfinished && planner.placed == 0 { planner.reached.take() } else { None };
         let idle = planner.placed == 0 && !planner.unfinished && !planner.woken;
         self.plan_after(at, if idle { PLAN_IDLE_US } else { PLAN_US });

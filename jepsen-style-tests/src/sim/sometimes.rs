@@ -43,6 +43,7 @@ pub const REQUIRED: &[&str] = &[
     "a running attempt made room for an urgent job",
     "a replica was restarted and replayed its log",
     "a shim ended its rank after the agent had died",
+    "a short cycle started a job between two long ones",
     "a stale leader refused a read",
     "a task started behind the one of its index",
     "a task was skipped, for the one of its index had failed",

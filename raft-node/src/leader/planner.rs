@@ -2,15 +2,18 @@
 //! Policy never runs inside apply, so a slow plan can't stall the log; apply checks every placement again.
 //!
 //! While few jobs wait, it also plans on the preview of an entry, and the plan then travels in that entry.
+//! While many wait, it rests after each long cycle, and meanwhile plans for the front of the queue alone
+//! (docs/decisions/0059-short-cycles-between-long-ones.md).
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use scheduling::plan::{Cache, Limits, plan};
 use scheduling::recall;
 use statemachine::command::Preempt;
 use statemachine::{Cmd, Command};
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::duties::ACTOR;
 use super::pace::Pace;
@@ -22,14 +25,16 @@ use crate::replica::Applied;
 
 /// While changes go on, those within this time share one cycle.
 const COALESCE: Duration = Duration::from_millis(2);
-/// While changes never stop, the planner rests this many times as long as its last cycle took: it uses at most a
-/// quarter of a core.
+/// While changes never stop, the planner rests this many times as long as its last cycle took. So long cycles use at
+/// most a quarter of a core, and so do the others.
 const REST: u32 = 3;
+/// A cycle of more steps is long: it takes some milliseconds.
+const QUICK_STEPS: u64 = 4_096;
+/// A cycle for the front of the queue ends behind so many jobs that don't start.
+const FRONT: usize = 128;
 /// A new cycle begins after this time even without a change: a node may have gone silent.
 const IDLE: Duration = Duration::from_secs(2);
-/// Entries wait for their plans only after a cycle of at most so many steps, about a millisecond, and with at most so
-/// many jobs in the queue.
-const QUICK_STEPS: u64 = 4_096;
+/// Entries wait for their plans only after a quick cycle, and with at most so many jobs in the queue.
 const FEW_JOBS: usize = 64;
 
 pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Times>) {
@@ -44,9 +49,12 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
     // Nothing more can start before a change.
     let mut waits = false;
     let mut is_quick = false;
+    // The end of the rest after a long cycle.
+    let mut rest: Option<Instant> = None;
     loop {
         let takes_preview = is_quick && context.replica.look(|state| state.index.queue.len() <= FEW_JOBS);
-        let woken = if waits { wait(&context, &mut applied, takes_preview).await } else { Woken::Change };
+        let idle = rest.map_or(IDLE, |end| IDLE.min(end.saturating_duration_since(Instant::now())));
+        let woken = if waits { wait(&context, &mut applied, takes_preview, idle).await } else { Woken::Change };
         waits = true;
         let (state, preview) = match woken {
             Woken::End => return,
@@ -56,6 +64,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
             },
             Woken::Change => {
                 pace.wait().await;
+                rest.take_if(|end| *end <= Instant::now());
                 // Marked before the look, so that a later change wakes the loop again.
                 applied.mark_unchanged();
                 match look(&context, &mut settled) {
@@ -72,7 +81,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
         };
         let unheard = context.unusable(&state);
         let began = Instant::now();
-        let mut within = limits.clone();
+        let mut within = if rest.is_some() { limits.of_front(FRONT) } else { limits.clone() };
         let begins = std::mem::take(&mut is_new);
         let planned = tokio::task::spawn_blocking(move || {
             if begins {
@@ -92,16 +101,27 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
             continue;
         };
         times.note(took);
-        pace.owe(took * REST);
         cache = kept;
         // The real entry may have other revisions than its preview.
         settled = nothing_more.filter(|_| preview.is_none());
-        is_quick = plan.steps <= QUICK_STEPS && !plan.unfinished;
-        limits.memory = memory.clone();
-        context.set_planned(memory);
         let unfinished = plan.unfinished;
+        // Such a cycle leaves memory and position alone: it knows nothing of the jobs further behind.
+        let is_front = rest.is_some() && unfinished;
+        if !is_front {
+            rest = (plan.steps > QUICK_STEPS).then(|| Instant::now() + took * REST);
+            is_quick = plan.steps <= QUICK_STEPS && !unfinished;
+            limits.memory = memory.clone();
+            context.set_planned(memory);
+        }
+        if is_front || rest.is_none() {
+            pace.owe(took * REST);
+        }
         // Placements go first: preemptions were planned on top of them.
         let placed = propose(&context, plan.commands()).await + preempt(&context, plan.preempts).await;
+        if is_front {
+            waits = placed == 0;
+            continue;
+        }
         // A cycle that ran out of steps continues behind the last job that it looked at, whatever it placed, so that
         // jobs behind many blocked ones get their turn. A cycle that reached its limit of placements begins again at
         // the front.
@@ -141,15 +161,20 @@ enum Woken {
     End,
 }
 
-/// Waits for a change that may matter to the plan.
-async fn wait(context: &LeaderContext, applied: &mut watch::Receiver<Applied>, takes_preview: bool) -> Woken {
+/// Waits for a change that may matter to the plan, at most for `idle`.
+async fn wait(
+    context: &LeaderContext,
+    applied: &mut watch::Receiver<Applied>,
+    takes_preview: bool,
+    idle: Duration,
+) -> Woken {
     let preview = async { if takes_preview { context.replica.proposer().preview().await.ok() } else { None } };
     tokio::select! {
         biased;
         changed = applied.changed() => if changed.is_ok() { Woken::Change } else { Woken::End },
         () = context.heard.notified() => Woken::Change,
         Some(preview) = preview => Woken::Preview(preview),
-        () = tokio::time::sleep(IDLE) => Woken::Change,
+        () = tokio::time::sleep(idle) => Woken::Change,
     }
 }
 

@@ -166,6 +166,17 @@ proptest! {
         }
     }
 
+    /// So the leader may propose it between two whole cycles.
+    #[test]
+    fn a_cycle_for_the_first_tasks_plans_the_beginning_of_a_whole_one(site in sites(), passed in 1..4usize) {
+        let cycle = |limits: &Limits| plan(&site.state, &mut Cache::default(), limits, &site.unheard);
+        let limits = Limits { memory: cycle(&Limits::of_leader()).memory(&site.state), ..Limits::of_leader() };
+        let (whole, front) = (cycle(&limits), cycle(&limits.of_front(passed)));
+        prop_assert!(whole.places.starts_with(&front.places) && whole.preempts.starts_with(&front.preempts));
+        prop_assert!(front.unfinished || front.places == whole.places);
+        prop_assert_eq!(front.reasons.len(), whole.reasons.len().min(passed));
+    }
+
     #[test]
     fn no_gpu_no_device_and_no_core_is_booked_twice(site in sites()) {
         let mut taken: BTreeSet<(NodeId, u8)> = BTreeSet::new();
