@@ -16,7 +16,7 @@ use crate::state::State;
 use crate::transition::{self, By};
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
-    if let Some((array, index)) = state.unbegun_task(id).filter(|_| state.meta.level >= 2) {
+    if let Some((array, index)) = owned::waiting_task(state, id) {
         return cancel_tasks::apply(state, ctx, array, &[(index, index)]);
     }
     let job = owned::live_job(state, ctx, id)?;

@@ -23,13 +23,8 @@ use crate::record::*;
 use crate::state::State;
 use crate::transition::{self, By};
 
-/// The array and index of a task that is no job and may still start. Below level 2 it can't be named.
-fn waiting_task(state: &State, id: JobId) -> Option<(JobId, u32)> {
-    state.unbegun_task(id).filter(|_| state.meta.level >= 2 && state.end_of_unbegun(id).is_none())
-}
-
 pub(super) fn hold(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
-    if let Some((array, index)) = waiting_task(state, id) {
+    if let Some((array, index)) = owned::waiting_task(state, id) {
         return hold_tasks::apply(state, ctx, array, &[(index, index)], true);
     }
     if !owned::live_job(state, ctx, id)?.holds.user {
@@ -39,7 +34,7 @@ pub(super) fn hold(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Re
 }
 
 pub(super) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
-    if let Some((array, index)) = waiting_task(state, id) {
+    if let Some((array, index)) = owned::waiting_task(state, id) {
         return hold_tasks::apply(state, ctx, array, &[(index, index)], false);
     }
     let job = owned::live_job(state, ctx, id)?;
@@ -63,7 +58,7 @@ pub(super) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
 }
 
 pub(super) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
-    if let Some((array, _)) = waiting_task(state, id) {
+    if let Some((array, _)) = owned::waiting_task(state, id) {
         // It has its place in the queue.
         return owned::live_job(state, ctx, array).and(DONE);
     }

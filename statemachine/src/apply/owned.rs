@@ -9,6 +9,11 @@ use crate::id::JobId;
 use crate::record::{Job, TaskOutcome};
 use crate::state::State;
 
+/// The array and index of a task that is no job and may still start. Below level 2 it can't be named.
+pub(super) fn waiting_task(state: &State, id: JobId) -> Option<(JobId, u32)> {
+    state.unbegun_task(id).filter(|_| state.meta.level >= 2 && state.end_of_unbegun(id).is_none())
+}
+
 pub(super) fn live_job<'a>(state: &'a State, ctx: &Ctx<'_>, id: JobId) -> Result<&'a Job, Rejection> {
     let ended = |outcome: TaskOutcome| {
         let name = crate::view::ShownState::from(outcome).name();

@@ -98,7 +98,9 @@ fn a_task_that_never_began_is_known_as_long_as_its_array() {
         for (tasks, end) in [(&skipped[..], "SKIPPED"), (&cancelled[..], "CANCELLED")] {
             for job in tasks.iter().map(|nth| id.nth_task(*nth)) {
                 let refused = Err((Code::AlreadyEnded, format!("job {job} has ended: {end}")));
-                assert_eq!(answer(world.run(Command::Requeue { job })), refused);
+                for change in [Command::Cancel { job }, Command::Hold { job }, Command::Requeue { job }] {
+                    assert_eq!(answer(world.run(change)), refused);
+                }
             }
         }
     }
