@@ -105,16 +105,18 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
         // The real entry may have other revisions than its preview.
         settled = nothing_more.filter(|_| preview.is_none());
         let unfinished = plan.unfinished;
+        let is_long = plan.steps > QUICK_STEPS;
+        // A cycle within a rest may be long, too: few jobs cost many steps on many machines.
+        if rest.is_some() || !is_long {
+            pace.owe(took * REST);
+        }
         // Such a cycle leaves memory and position alone: it knows nothing of the jobs further behind.
         let is_front = rest.is_some() && unfinished;
         if !is_front {
-            rest = (plan.steps > QUICK_STEPS).then(|| Instant::now() + took * REST);
-            is_quick = plan.steps <= QUICK_STEPS && !unfinished;
+            rest = is_long.then(|| Instant::now() + took * REST);
+            is_quick = !is_long && !unfinished;
             limits.memory = memory.clone();
             context.set_planned(memory);
-        }
-        if is_front || rest.is_none() {
-            pace.owe(took * REST);
         }
         // Placements go first: preemptions were planned on top of them.
         let placed = propose(&context, plan.commands()).await + preempt(&context, plan.preempts).await;
