@@ -13,6 +13,17 @@ fn blocks_lie_side_by_side_and_keep_their_bytes_beyond_the_regions_end() {
     assert_eq!(vec![0u8; 500], [0; 500], "a block that was used before is cleared");
     before.extend([1; 5_000]);
 
+    // Far more than the region has, freed the oldest first, beside blocks that stay.
+    let round = |byte: u8| {
+        allocator::use_region();
+        let blocks = [(); 30].map(|()| vec![byte; 100]);
+        assert!(blocks.iter().all(|block| *block == [byte; 100]));
+        blocks[29].as_ptr().addr()
+    };
+    let places: [usize; 200] = std::array::from_fn(|number| round(number as u8));
+    // The harness has a thread that may take a block meanwhile.
+    assert!(places.iter().all(|place| place.abs_diff(small.as_ptr().addr()) < 128 << 10), "{places:?}");
+
     let fill = |thread: usize| {
         let mut kept: Vec<(u8, Vec<u8>, Box<u128>)> = Vec::new();
         for round in 0..2_000 {
