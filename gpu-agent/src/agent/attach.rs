@@ -244,7 +244,7 @@ fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
         let containment = kept.containment.of_rank(token, rank);
         let state = if kept.boot == site.boot {
             await_shim(&dir);
-            site.shims.attach((token, local), &dir, containment.clone())?
+            site.shims.attach((token, local), &dir, containment.clone(), &mut None)?
         } else {
             ended(&dir)?.unwrap_or(Rank::Vanished).undated()
         };

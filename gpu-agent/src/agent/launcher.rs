@@ -34,6 +34,7 @@ use super::part::Rank;
 use super::ports::Ports;
 use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
 use super::spawn::{Fault, Prepared, Started, spawn};
+use super::staying::{Line, Staying};
 use super::{Error, attached, program, unseen};
 use crate::shim::control::{Control, Phase};
 use crate::shim::descriptors;
@@ -95,6 +96,7 @@ pub struct Setup {
     /// The way to the attempts, which may be closed at any time.
     pub access: Access,
     pub forker: Forker,
+    pub staying: Staying,
     pub containment: Containment,
     /// The agent's directory for containers.
     pub containers: PathBuf,
@@ -334,7 +336,13 @@ impl Launcher {
             self.runtime.spawn(self.inputs.clone().close_unclaimed(token));
         }
         self.ports_of.insert(token, port);
-        self.await_shims(token, port, lease.first_rank, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
+        let makers = (&self.setup.forker, &self.setup.staying);
+        self.await_shims(
+            token,
+            port,
+            lease.first_rank,
+            spawn(makers, &launch.body.user, orders, input, &lease.gpu_uuids),
+        );
         Ok(())
     }
 
@@ -473,8 +481,8 @@ impl Launcher {
                 let contained = containment.of_rank(token, number);
                 let rank = match child {
                     Ok(child) => {
-                        let ended = child.wait();
-                        Ok(match attach(&shims, (token, local as u32), &dir, &contained) {
+                        let (ended, line) = child.wait();
+                        Ok(match attach(&shims, (token, local as u32), &dir, &contained, line) {
                             Rank::Vanished => {
                                 // The shim may have started its rank before it died, so the rank counts as dead only
                                 // once a search finds no process.
@@ -534,10 +542,13 @@ fn gather(orders: &mpsc::Receiver<Order>, set: &mut (u32, u64), launches: &mut V
 }
 
 /// Repeats until the shim's state is known: until then its rank may run.
-fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment) -> Rank {
+fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment, mut line: Option<Line>) -> Rank {
+    if let Some(Ok(outcome)) = line.as_ref().map(Line::hear) {
+        return Rank::Ended(outcome);
+    }
     let began = std::time::Instant::now();
     loop {
-        match shims.attach(key, dir, containment.clone()) {
+        match shims.attach(key, dir, containment.clone(), &mut line) {
             Ok(rank) => return rank,
             // On a busy machine it may still be on its way.
             Err(_) if began.elapsed() < LOOK_AGAIN * 5 => std::thread::sleep(sweep_pause(began)),

@@ -64,6 +64,7 @@ pub mod session;
 pub mod shims;
 pub mod slurm;
 mod spawn;
+pub mod staying;
 mod steps;
 mod streak;
 mod tree;

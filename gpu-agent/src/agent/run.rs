@@ -40,6 +40,7 @@ use super::remarks::{self, Clock};
 use super::renewal::Renewal;
 use super::session::{Session, Told, Troubles, for_report, with_advice};
 use super::shims::Shims;
+use super::staying::Staying;
 use super::turnover::Turnover;
 use super::undying::Undying;
 use super::{Error, Left, Options, ages, rights};
@@ -215,6 +216,7 @@ struct Agent {
     accounts: Accounts,
     needs: Needs,
     forker: Forker,
+    staying: Staying,
     access: Access,
     unreached: Unreached,
     containers: Containers,
@@ -256,6 +258,7 @@ impl Agent {
                 if ranks.iter().any(|rank| matches!(rank, Rank::Ended(Outcome::LaunchFailed { node_fault: true, .. })))
                 {
                     self.namespaces.doubt();
+                    self.staying.renew();
                     let forker = self.forker.clone();
                     self.lane.handle.spawn_blocking(move || forker.renew());
                     self.containers.doubt(*token);

@@ -1,4 +1,4 @@
-//! Starts the shims of an attempt: by the agent's forker, or else as a new process of the program. Locks are passed on held, so
+//! Starts the shims of an attempt: by one that has stayed, by the agent's forker, or else as a new process of the program. Locks are passed on held, so
 //! that a rank's lock is never free between here and the end of its shim.
 
 use std::fs::File;
@@ -14,9 +14,11 @@ use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::forker::Forker;
 use super::neighbours;
+use super::staying::{Line, Staying};
 use crate::shim::forker::Request;
+use crate::shim::order::wait_until_ready;
 use crate::shim::record::{Containment, Spec};
-use crate::shim::single::wait_until_ready;
+use crate::shim::stay::may_stay;
 use crate::shim::together::TOGETHER;
 
 /// A rank's directory, its held lock, and the order to its shim.
@@ -40,32 +42,33 @@ impl Fault {
 
 pub enum Started {
     /// The shim closes this pipe once it is ready.
-    Forked(OwnedFd, Forker),
+    Forked(OwnedFd, Forker, Option<Line>),
     /// The process that starts a rank's shim, or the shims of several ranks. It ends once they are ready.
     Run(Arc<Mutex<Child>>),
 }
 
 impl Started {
     /// Waits until the rank runs, waits at the barrier or has failed, or for a moment if it hangs. Returns the end of a sentence
-    /// for the case that the shim is gone.
-    pub fn wait(self) -> String {
+    /// for the case that the shim is gone, and the line of one that may stay.
+    pub fn wait(self) -> (String, Option<Line>) {
         match self {
-            Self::Forked(ready, forker) => {
+            Self::Forked(ready, forker, line) => {
                 // A forker that many wait for takes its time. Its lock tells whether a shim is on its way.
                 if !wait_until_ready(&ready) {
                     forker.wake();
                     wait_until_ready(&ready);
                 }
-                " without a record".to_owned()
+                (" without a record".to_owned(), line)
             }
-            Self::Run(child) => format!(": {:?}", child.lock().unwrap_or_else(PoisonError::into_inner).wait()),
+            Self::Run(child) => (format!(": {:?}", child.lock().unwrap_or_else(PoisonError::into_inner).wait()), None),
         }
     }
 }
 
-/// Starts one shim for each rank. `input` is for the first rank.
+/// Starts one shim for each rank. `input` is for the first rank; `user`: the owner of the job.
 pub fn spawn(
-    forker: &Forker,
+    (forker, staying): (&Forker, &Staying),
+    user: &str,
     orders: Vec<Result<Prepared, Fault>>,
     mut input: Option<OwnedFd>,
     gpus: &[String],
@@ -77,7 +80,7 @@ pub fn spawn(
     }
     let each = |order: Result<Prepared, Fault>| {
         let input = input.take();
-        alone(forker, order?, input, &gpus)
+        alone((forker, staying), user, order?, input, &gpus)
     };
     orders.into_iter().map(each).collect()
 }
@@ -89,14 +92,27 @@ fn command(forker: &Forker, input: Option<OwnedFd>) -> Command {
     command
 }
 
-fn alone(forker: &Forker, order: Prepared, input: Option<OwnedFd>, gpus: &str) -> Result<Started, Fault> {
+fn alone(
+    (forker, staying): (&Forker, &Staying),
+    user: &str,
+    order: Prepared,
+    input: Option<OwnedFd>,
+    gpus: &str,
+) -> Result<Started, Fault> {
     let Prepared { dir, lock, spec } = order;
     let (ready, told) =
         pipe_with(PipeFlags::CLOEXEC).map_err(|errno| Fault::node("starting the shim")(errno.into()))?;
     let request = Request::Shim { dir: dir.clone(), gpus: gpus.to_owned(), spec: Box::new(spec.clone()) };
-    let files: Vec<_> = [lock.as_fd(), told.as_fd()].into_iter().chain(input.as_ref().map(AsFd::as_fd)).collect();
-    if forker.ask(&request, &files) {
-        return Ok(Started::Forked(ready, forker.clone()));
+    if let Some(packet) = request.packet() {
+        let (files, staying) = ([lock.as_fd(), told.as_fd()], may_stay(&spec).then_some(staying));
+        if let Some(line) = staying.and_then(|staying| staying.give(user, &packet, &files)) {
+            return Ok(Started::Forked(ready, forker.clone(), Some(line)));
+        }
+        let (line, theirs) = staying.and_then(|staying| staying.open(user)).unzip();
+        let files: Vec<_> = files.into_iter().chain(input.as_ref().or(theirs.as_ref()).map(AsFd::as_fd)).collect();
+        if forker.ask(&packet, &files) {
+            return Ok(Started::Forked(ready, forker.clone(), line));
+        }
     }
     spec.write(&dir).map_err(Fault::node("shim's order"))?;
     let child = command(forker, input).arg(&dir).arg(gpus).stdin(lock).spawn();

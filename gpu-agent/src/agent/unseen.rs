@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
 use std::path::Path;
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use super::attempts::{Attempts, is_held};
@@ -22,7 +23,9 @@ const OUTERMOST: &str = "pid:[4026531836]";
 
 /// The PID namespace of this process; empty = not known.
 pub fn pid_namespace() -> String {
-    fs::read_link("/proc/self/ns/pid").map(|name| name.display().to_string()).unwrap_or_default()
+    static NAME: OnceLock<String> = OnceLock::new();
+    let read = || fs::read_link("/proc/self/ns/pid").map(|name| name.display().to_string()).unwrap_or_default();
+    NAME.get_or_init(read).clone()
 }
 
 /// Jobs that this agent can't see, by number.
@@ -127,7 +130,7 @@ mod tests {
         let found = look("this boot").await.unwrap();
         assert_eq!(found, Jobs { ids: vec![17], place: Place::Container });
         assert!(found.to_string().contains("(17): start it in the container"), "{found}");
-        Pid::of_self(Path::new(PROC)).unwrap().write(&rank_dir, &[]).unwrap();
+        Pid::of_self(Path::new(PROC)).unwrap().write(&rank_dir, 0, &[]).unwrap();
         assert_eq!(look("this boot").await, None, "its shim is seen");
         assert_eq!(look("a container's").await, Some(Jobs { ids: vec![17], place: Place::OtherBoot }));
         fs::remove_file(rank_dir.join("pid")).unwrap();

@@ -3,7 +3,6 @@
 //!
 //! After a fork each page that it writes is copied, so it leaves all but the first byte of a request to the new process.
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -19,35 +18,38 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlag
 use serde::{Deserialize, Serialize};
 
 use super::contain;
+use super::order::{self, Order, node_fault, take_stdin};
 use super::record::{self, Containment, Spec};
-use super::single::{self, Order, node_fault, take_stdin};
+use super::stay::Stay;
 use super::title::Title;
 use crate::agent::look::Question;
 use crate::clock;
 
 /// Its only argument. Its standard input is a socket of packets; it sends one when it is ready.
 pub const FORKER: &str = "--forker";
+/// Only argument of a shim between two ranks.
+const IDLE: &str = "--idle";
 /// Most bytes of a request: less than Linux lets a socket hold.
-pub const REQUEST: usize = 128 << 10;
+const REQUEST: usize = 128 << 10;
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
     /// The shim of a rank that is alone on its machine. With it come the rank's lock, a pipe that is closed once the agent need
-    /// not wait any longer, and the rank's input if it has one.
+    /// not wait any longer, and the rank's input if it has one, or else the line of a shim that may [stay](super::stay).
     Shim { dir: PathBuf, gpus: String, spec: Box<Spec> },
     /// With it comes a socket for the answer, and for further questions. The process ends if a look takes so many seconds.
     Look { question: Question, seconds: u32 },
 }
 
 impl Request {
-    /// A byte that says whether its process can be init of the rank's namespace at once, and JSON.
-    pub fn packet(&self) -> serde_json::Result<Vec<u8>> {
+    /// A byte that says whether its process can be init of the rank's namespace at once, and JSON. `None` = it is too large.
+    pub fn packet(&self) -> Option<Vec<u8>> {
         let is_plain = |spec: &Spec| {
             spec.containment == Containment::PidNamespace { user_namespace: false } && spec.inside.is_none()
         };
         let mut packet = vec![u8::from(matches!(self, Self::Shim { spec, .. } if is_plain(spec)))];
-        serde_json::to_writer(&mut packet, self)?;
-        Ok(packet)
+        serde_json::to_writer(&mut packet, self).ok()?;
+        (packet.len() <= REQUEST).then_some(packet)
     }
 }
 
@@ -55,11 +57,9 @@ impl Request {
 type Files = [Option<OwnedFd>; 3];
 
 pub(super) fn main() -> io::Result<()> {
-    let mut words: Vec<OsString> = std::env::args_os().collect();
-    let title = Title::of_self()?;
+    let mut title = Title::of_self(std::env::args_os().filter(|word| word != FORKER).collect())?;
     // Without this no other agent would know its shims.
-    title.set(&words)?;
-    words.retain(|word| word != FORKER);
+    title.set(&[FORKER.as_ref()])?;
     // Its own PID namespace, if it may give a child another one and return to this.
     let namespace = File::open("/proc/self/ns/pid").ok().filter(|own| setns(own, CloneFlags::CLONE_NEWPID).is_ok());
     let socket = take_stdin()?;
@@ -73,8 +73,7 @@ pub(super) fn main() -> io::Result<()> {
     let mut packet = vec![0; REQUEST];
     // A request that is not served drops its lock and its pipe, as a shim that dies does.
     while let (length @ 1.., files) = receive(&socket, &mut packet)? {
-        let (is_plain, request) = (packet[0] != 0, &packet[1..length]);
-        let own = namespace.as_ref().filter(|_| is_plain && unshare(CloneFlags::CLONE_NEWPID).is_ok());
+        let own = namespace.as_ref().filter(|_| packet[0] != 0 && unshare(CloneFlags::CLONE_NEWPID).is_ok());
         // SAFETY: this process has one thread.
         match unsafe { fork() } {
             Ok(ForkResult::Parent { .. }) => {}
@@ -82,14 +81,14 @@ pub(super) fn main() -> io::Result<()> {
                 allocator::use_region();
                 let is_init = own.is_some();
                 drop((socket, namespace));
-                let served =
-                    on_child(SigHandler::SigDfl).and_then(|()| serve(request, files, (&title, &words), is_init));
+                let mut fork = Fork { title, packet };
+                let served = on_child(SigHandler::SigDfl).and_then(|()| fork.serve(length, files, is_init));
                 // SAFETY: ends the process. Nothing is buffered, and the handlers at an exit would cost page faults.
                 unsafe { nix::libc::_exit(i32::from(served.is_err())) }
             }
             Err(errno) => {
-                if let Request::Shim { dir, .. } = serde_json::from_slice(request)? {
-                    let _ = single::record(&dir, node_fault("fork", &errno.into()));
+                if let Request::Shim { dir, .. } = serde_json::from_slice(&packet[1..length])? {
+                    let _ = order::record(&dir, node_fault("fork", &errno.into()));
                 }
             }
         }
@@ -121,22 +120,58 @@ fn receive(socket: &OwnedFd, packet: &mut [u8]) -> io::Result<(usize, Files)> {
     Ok((length, std::array::from_fn(|_| files.next())))
 }
 
-/// The work of the new process. `words`: how its command line begins. Unless it is init of the rank's namespace already, it makes what
-/// contains the rank, and forks again.
-fn serve(request: &[u8], files: Files, (title, words): (&Title, &[OsString]), is_init: bool) -> io::Result<()> {
-    let (dir, gpus, order, told) = match (serde_json::from_slice(request)?, files) {
-        (Request::Look { question, seconds }, [Some(agent), ..]) => {
-            return question.serve(&agent.into(), seconds);
+/// What the new process has of the forker.
+struct Fork {
+    title: Title,
+    packet: Vec<u8>,
+}
+
+impl Fork {
+    /// `length`: that of the request. Unless the process is init of the rank's namespace already, it makes what contains the rank, and
+    /// forks again.
+    fn serve(&mut self, length: usize, files: Files, is_init: bool) -> io::Result<()> {
+        let (request, files) = match (self.request(length)?, files) {
+            (Request::Look { question, seconds }, [Some(agent), ..]) => return question.serve(&agent.into(), seconds),
+            other => other,
+        };
+        let (order, told, line) = self.take(request, files)?;
+        if !is_init {
+            return order::separate(order, |order| self.watch(order, told, line));
         }
-        (Request::Shim { dir, gpus, spec }, [Some(lock), Some(told), input]) => {
-            (dir.clone(), gpus, Order { dir, lock, spec: *spec, input, container: None }, told)
+        match contain::own_mounts() {
+            Ok(()) => self.watch(order, told, line),
+            Err(error) => order::record(&order.dir, node_fault("shim", &error)),
         }
-        _ => return Err(io::Error::other("a request without its files")),
-    };
-    let named = title.set(&[words, &[dir.into(), gpus.into()]].concat());
-    match named.and_then(|()| if is_init { contain::own_mounts() } else { Ok(()) }) {
-        Ok(()) if is_init => single::watch_over(order, told, Path::new(record::PROC)),
-        Ok(()) => single::separate(order, told),
-        Err(error) => single::record(&order.dir, node_fault("shim", &error)),
+    }
+
+    fn request(&self, length: usize) -> io::Result<Request> {
+        Ok(serde_json::from_slice(&self.packet[1..length])?)
+    }
+
+    /// Makes this process the shim of a request. Returns the order, the pipe and the line.
+    fn take(&mut self, request: Request, files: Files) -> io::Result<(Order, OwnedFd, Option<OwnedFd>)> {
+        let (Request::Shim { dir, gpus, spec }, [Some(lock), Some(told), last]) = (request, files) else {
+            return Err(io::Error::other("a request without its files"));
+        };
+        if let Err(error) = self.title.set(&[dir.as_os_str(), gpus.as_ref()]) {
+            order::record(&dir, node_fault("shim", &error))?;
+            return Err(error);
+        }
+        let (input, line) = if spec.input { (last, None) } else { (None, last) };
+        Ok((Order { dir, lock, spec: *spec, input, container: None }, told, line))
+    }
+
+    /// Watches over this rank, and those that come by the line.
+    fn watch(&mut self, mut order: Order, mut told: OwnedFd, line: Option<OwnedFd>) -> io::Result<()> {
+        let Some(me) = order::settle(&order, Path::new(record::PROC))? else { return Ok(()) };
+        let mut stay = line.and_then(Stay::new);
+        while let Some((outcome, stay)) = order::watch(order, told, me)?.zip(stay.as_mut()) {
+            self.title.set(&[IDLE.as_ref()])?;
+            let Some(line) = stay.offer(&outcome) else { break };
+            allocator::use_region();
+            let (length @ 1.., files) = receive(line, &mut self.packet)? else { break };
+            (order, told, _) = self.take(self.request(length)?, files)?;
+        }
+        Ok(())
     }
 }

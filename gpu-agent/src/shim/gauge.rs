@@ -4,12 +4,11 @@
 //! it, and the others go on. Without such a group the shim adds up the processes and does the same itself. Neither number has
 //! the kernel's cache of files, which gives way to what processes need.
 
-use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{Signal, kill};
-use nix::sys::time::TimeValLike;
 use nix::unistd::Pid;
 
 use super::contain::descendants;
+use super::reap::Usage;
 use super::record::{Group, Resource, Used};
 use crate::clock::boot_ms;
 use crate::kernel_text;
@@ -31,6 +30,8 @@ pub struct Gauge {
     group: Option<Group>,
     /// Most bytes in use at any look.
     peak: u64,
+    /// Of its processes that have ended.
+    ended: Usage,
     is_over: bool,
     is_told: bool,
     next_look: Option<u64>,
@@ -41,7 +42,8 @@ impl Gauge {
     pub fn new(limit_mib: u64, held: &[Group]) -> Self {
         let limit = limit_mib.saturating_mul(1 << 20);
         let group = held.iter().find(|group| group.of == Resource::Memory).cloned();
-        let mut gauge = Self { limit, group, peak: 0, is_over: false, is_told: false, next_look: None };
+        let mut gauge =
+            Self { limit, group, peak: 0, ended: Usage::default(), is_over: false, is_told: false, next_look: None };
         gauge.next_look = gauge.wait(0).map(|wait| boot_ms() + wait);
         gauge
     }
@@ -102,14 +104,14 @@ impl Gauge {
         killed(self.group.as_ref()?)
     }
 
+    /// Counts a process that the shim has reaped.
+    pub fn count(&mut self, used: Usage) {
+        self.ended = Usage { cpu_us: self.ended.cpu_us + used.cpu_us, largest: self.ended.largest.max(used.largest) };
+    }
+
     /// What the rank used, now that its processes have ended. Its group must still be there.
     pub fn total(&mut self) -> Used {
-        let (mut cpu_ms, mut largest) = (0, 0);
-        if let Ok(ended) = getrusage(UsageWho::RUSAGE_CHILDREN) {
-            let time = ended.user_time() + ended.system_time();
-            cpu_ms = u64::try_from(time.num_milliseconds()).unwrap_or(0);
-            largest = ended.max_rss().unsigned_abs() << 10;
-        }
+        let (cpu_ms, largest) = (self.ended.cpu_us / 1_000, self.ended.largest);
         // The largest process may have come and gone between two looks. With the files that it mapped it can seem larger than
         // the whole group ever was.
         let most = self.group.as_ref().and_then(most).unwrap_or(u64::MAX);

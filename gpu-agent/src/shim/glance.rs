@@ -66,7 +66,8 @@ impl Processes {
             }
         }
         let peak_bytes = largest.min(group.as_ref().and_then(most).unwrap_or(u64::MAX)).max(bytes);
-        Some(Glance { bytes, peak_bytes, cpu_ms: (reaped + living) * TICK_MS.unsigned_abs() })
+        let cpu_ms = ((reaped + living) * TICK_MS.unsigned_abs()).saturating_sub(record::earlier_cpu_ms(dir));
+        Some(Glance { bytes, peak_bytes, cpu_ms })
     }
 }
 

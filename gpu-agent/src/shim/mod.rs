@@ -25,6 +25,7 @@ pub mod inside;
 pub mod limits;
 mod marked;
 pub mod memory;
+pub mod order;
 pub mod output;
 pub mod place;
 mod process;
@@ -32,9 +33,10 @@ pub mod rank;
 mod reap;
 pub mod record;
 mod saving;
-pub mod single;
+mod single;
 mod sinks;
 pub mod space;
+pub mod stay;
 pub mod steps;
 mod title;
 pub mod together;
@@ -89,7 +91,7 @@ pub fn main(args: &[OsString]) -> i32 {
         [flag, gpus] if flag == cuda::TEST => return cuda::main(&gpus.to_string_lossy()),
         [flag, dir] if flag == steps::STEP => steps::keeper::main(Path::new(dir)),
         [flag, ranks @ ..] if flag == together::TOGETHER => together::launch(ranks),
-        [dir] | [dir, _] => single::launch(Path::new(dir)),
+        [dir] | [dir, _] => order::launch(Path::new(dir)),
         _ => Err(io::Error::other("shim takes the directory of one rank; it is run by the agent, not by people")),
     };
     match outcome {

@@ -11,6 +11,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -50,10 +51,11 @@ pub struct Output {
     /// Closing it tells the thread that no more output comes.
     over: OwnedFd,
     done: Receiver<()>,
+    thread: JoinHandle<()>,
 }
 
 impl Output {
-    /// The process must not fork after this call, but for an exec: it has a second thread.
+    /// The process must not fork until this is finished, but for an exec: it has a second thread.
     pub fn start(reader: OwnedFd, log: Log) -> io::Result<Self> {
         Self::run(log, move |ends, log| copy(&reader, ends, log))
     }
@@ -63,17 +65,18 @@ impl Output {
         log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE);
         let (ends, over) = pipe_with(PipeFlags::CLOEXEC)?;
         let (tell, done) = channel();
-        std::thread::Builder::new().name("output".into()).spawn(move || {
+        let thread = std::thread::Builder::new().name("output".into()).spawn(move || {
             work(&ends, log);
             let _ = tell.send(());
         })?;
-        Ok(Self { over, done })
+        Ok(Self { over, done, thread })
     }
 
-    /// Call after the rank's last process is gone. Waits until its output is in the log, or `within` has passed.
-    pub fn finish(self, within: Duration) {
+    /// Call after the rank's last process is gone. Waits until its output is in the log, or `within` has passed. False = the thread
+    /// is still there.
+    pub fn finish(self, within: Duration) -> bool {
         drop(self.over);
-        let _ = self.done.recv_timeout(within);
+        self.done.recv_timeout(within).is_ok() && self.thread.join().is_ok()
     }
 }
 

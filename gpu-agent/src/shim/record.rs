@@ -434,18 +434,15 @@ impl Pid {
         false
     }
 
-    /// The record of a shim. `groups`: the control groups that it will make.
-    pub fn write(&self, dir: &Path, groups: &[PathBuf]) -> io::Result<()> {
+    /// The record of a shim, with the CPU time of its earlier ranks and the control groups that it will make.
+    pub fn write(&self, dir: &Path, earlier_cpu_ms: u64, groups: &[PathBuf]) -> io::Result<()> {
         let groups: String = groups.iter().map(|path| format!("{}\n", path.display())).collect();
-        replace(&dir.join(PID), (self.line() + &groups).as_bytes(), false)
+        let text = format!("{} {} {earlier_cpu_ms}\n{groups}", self.number, self.start);
+        replace(&dir.join(PID), text.as_bytes(), false)
     }
 
     pub fn write_as(&self, dir: &Path, name: &str) -> io::Result<()> {
-        replace(&dir.join(name), self.line().as_bytes(), false)
-    }
-
-    fn line(&self) -> String {
-        format!("{} {}\n", self.number, self.start)
+        replace(&dir.join(name), format!("{} {}\n", self.number, self.start).as_bytes(), false)
     }
 
     pub fn read(dir: &Path) -> io::Result<Self> {
@@ -462,6 +459,12 @@ impl Pid {
             _ => Err(io::Error::new(io::ErrorKind::InvalidData, format!("{}: {text:?}", dir.join(name).display()))),
         }
     }
+}
+
+/// CPU time of the ranks that the shim had before this one: the kernel counts it for all together.
+pub fn earlier_cpu_ms(dir: &Path) -> u64 {
+    let text = fs::read_to_string(dir.join(PID)).unwrap_or_default();
+    text.lines().next().and_then(|line| line.split(' ').nth(2)?.parse().ok()).unwrap_or(0)
 }
 
 /// The control groups that the rank's shim has noted.

@@ -1,6 +1,6 @@
 //! The shim of one rank: starts the rank's command, does what the watch decides, and records how the rank ended.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::unistd::{ForkResult, Pid, fork, setsid};
+use nix::unistd::Pid;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
 
-use super::backstop::{Alarm, Deadline};
+use super::backstop::{Alarm, Backstop, Deadline};
 use super::control::{Control, Phase};
 use super::gauge::Gauge;
 use super::inside::Container;
@@ -29,8 +29,6 @@ use super::watch::{Do, Seen, Watch};
 use super::{contain, file_size, limits, memory, sinks, told};
 use crate::clock::{self, boot_ms, leap, wall_ms};
 
-/// How long the agent waits at most for a rank to run before the launching process returns.
-const AGENT_WAITS: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 /// How long to wait for the last output of a rank that has ended.
 const OUTPUT_ENDS: Duration = Duration::from_secs(10);
 /// Wait between two attempts to write an exit record that the disk refuses; they go on until the lease ends.
@@ -40,95 +38,6 @@ const LEFT_TOLD: usize = 8;
 /// How long a silent rank runs without a thread for its output, in ms.
 const EARLY_MS: u64 = 100;
 const OK: Exit = Exit { code: 0, signal: 0 };
-
-/// What the agent hands to the shim of one rank.
-pub(super) struct Order {
-    pub(super) dir: PathBuf,
-    /// Held until the shim exits.
-    pub(super) lock: OwnedFd,
-    pub(super) spec: Spec,
-    /// Standard input of the rank; `None` = none.
-    pub(super) input: Option<OwnedFd>,
-    /// Of the rank's container.
-    pub(super) container: Option<Container>,
-}
-
-/// Starts the shim of a rank that is alone on its machine.
-pub(super) fn launch(dir: &Path) -> io::Result<()> {
-    let (lock, input) = (take_stdin()?, take_stdout()?);
-    let spec = match Spec::take(dir) {
-        Ok(spec) => spec,
-        Err(error) => return record(dir, node_fault("shim", &error)),
-    };
-    let order = Order { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
-    let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
-    separate(order, told)?;
-    wait_until_ready(&ready);
-    Ok(())
-}
-
-/// Makes what contains the rank, and forks the process that watches over it.
-pub(super) fn separate(mut order: Order, told: OwnedFd) -> io::Result<()> {
-    let separated = Container::of(&order.spec).and_then(|container| {
-        order.container = container;
-        contain::separate(&order.spec.containment, order.container.as_ref())
-    });
-    if let Err(error) = separated {
-        return record(&order.dir, node_fault("shim", &error));
-    }
-    // SAFETY: this process has one thread.
-    match unsafe { fork() } {
-        Ok(ForkResult::Parent { .. }) => Ok(()),
-        Ok(ForkResult::Child) => {
-            std::process::exit(i32::from(watch_over(order, told, Path::new(record::PROC)).is_err()))
-        }
-        Err(errno) => record(&order.dir, node_fault("fork", &errno.into())),
-    }
-}
-
-/// Returns when the watching process reports that it is ready, or dies. After a limit it returns anyway: the agent must
-/// be able to reach a rank that hangs on the way to its command.
-/// False after that limit.
-pub fn wait_until_ready(ready: &OwnedFd) -> bool {
-    poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&AGENT_WAITS)).is_ok_and(|closed| closed > 0)
-}
-
-/// The lock arrives as standard input, so it is held without a gap from before this process existed. It moves to
-/// another descriptor, since the rank needs standard input.
-pub(super) fn take_stdin() -> io::Result<OwnedFd> {
-    let lock = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 10)?;
-    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
-    Ok(lock)
-}
-
-/// If the rank reads input, its pipe arrives as standard output.
-pub(super) fn take_stdout() -> io::Result<OwnedFd> {
-    let pipe = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), 10)?;
-    rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
-    Ok(pipe)
-}
-
-pub(super) fn node_fault(what: &str, error: &io::Error) -> Outcome {
-    Outcome::LaunchFailed { node_fault: true, in_vain: false, why: format!("{what}: {error}") }
-}
-
-pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
-    Ended { outcome, wall_ms: wall_ms(), left: Vec::new() }.write(dir)
-}
-
-/// `proc`: a mount of /proc that shows this process under the number by which the agent knows it.
-pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result<()> {
-    let _ = setsid();
-    let Order { dir, lock: _lock, spec, input, container } = order;
-    let prepared = record::Pid::of_self(proc)
-        .and_then(|me| me.write(&dir, &limits::paths(&spec.limits, &spec.cpus)))
-        .and_then(|()| contain::settle(&spec.containment))
-        .and_then(|()| Shim::new(&dir, spec, (input, container), told));
-    match prepared {
-        Ok(shim) => shim.run(),
-        Err(error) => record(&dir, node_fault("shim", &error)),
-    }
-}
 
 fn of_log(error: io::Error) -> Failure {
     Failure::of_node(format!("the log of its output: {error}"))
@@ -155,11 +64,12 @@ struct Early {
     is_closed: bool,
 }
 
-struct Shim {
+pub(super) struct Shim {
     dir: PathBuf,
     spec: Spec,
     control: Arc<Control>,
     deadline: Deadline,
+    backstop: Option<Backstop>,
     /// `None` = the kernel refused it; the agent then continues a shim that was stopped.
     alarm: Option<Alarm>,
     watch: Watch,
@@ -185,10 +95,12 @@ struct Shim {
     /// From the rank's start until its end.
     gauge: Option<Gauge>,
     steps: Steps,
+    /// How the rank ended, if it did so by itself, that is on disk, and its output is in its files.
+    well_ended: Option<Outcome>,
 }
 
 impl Shim {
-    fn new(
+    pub(super) fn new(
         dir: &Path,
         spec: Spec,
         (input, container): (Option<OwnedFd>, Option<Container>),
@@ -206,6 +118,7 @@ impl Shim {
         Ok(Self {
             deadline: Deadline::of(control.clone()),
             control,
+            backstop: None,
             alarm: Alarm::new().ok(),
             watch: Watch::new(spec.grace_ms, spec.limit_ms).warn(spec.warning),
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
@@ -225,10 +138,12 @@ impl Shim {
             killed_before: None,
             gauge: None,
             steps: Steps::open(dir),
+            well_ended: None,
         })
     }
 
-    fn run(mut self) -> io::Result<()> {
+    /// Returns when the rank has ended. With its outcome, if nothing is left of it in this process or below.
+    pub(super) fn run(mut self) -> io::Result<Option<Outcome>> {
         loop {
             self.take_signals()?;
             if let Some(limit_ms) = self.control.limit() {
@@ -250,7 +165,7 @@ impl Shim {
                 self.step(seen)?;
             }
             let Some(mut at) = self.watch.next_wake() else {
-                return Ok(());
+                return Ok(self.well_ended.filter(|_| self.backstop.is_some_and(Backstop::join)));
             };
             self.set_alarm(at);
             self.saving.take_if(|saving| !self.watch.is_in_grace() || !saving.goes_on());
@@ -336,9 +251,12 @@ impl Shim {
         self.gauge = Some(gauge);
         self.rank = Some(starting.pid);
         self.starting = Some(starting);
-        if let Err(error) = self.deadline.enforce(self.spec.containment.clone()) {
-            contain::kill_all(&self.spec.containment, self.rank);
-            return self.fail(Failure::of_node(format!("a thread for its deadline: {error}")));
+        match Backstop::start(self.deadline.clone(), self.spec.containment.clone()) {
+            Ok(backstop) => self.backstop = Some(backstop),
+            Err(error) => {
+                contain::kill_all(&self.spec.containment, self.rank);
+                return self.fail(Failure::of_node(format!("a thread for its deadline: {error}")));
+            }
         }
         match writer {
             Writer::Pipes(Sources { log: reader, files: None }) => {
@@ -457,6 +375,8 @@ impl Shim {
     /// outcome in the control page. There are no retries if the directory was removed. An outcome held in the page
     /// counts as success, so that the other ranks of the namespace go on.
     fn finish(&mut self, outcome: Outcome) -> io::Result<()> {
+        let mut is_well = matches!(outcome, Outcome::Exited { cause: Cause::Own, .. });
+        self.backstop.iter().filter(|_| is_well).for_each(Backstop::dismiss);
         if let Some(Early { reader, log, .. }) = self.early.take() {
             output::copy_rest(&reader, log);
         }
@@ -474,10 +394,10 @@ impl Shim {
             };
             let _ = note.send(last_line.clone().unwrap_or_default() + cut_short);
             drop(note);
-            files.finish(OUTPUT_ENDS);
+            is_well &= files.finish(OUTPUT_ENDS);
         }
         if let Some(output) = self.output.take() {
-            output.finish(OUTPUT_ENDS);
+            is_well &= output.finish(OUTPUT_ENDS);
             last_line.iter().for_each(|line| self.note(line));
         }
         let is_own = matches!(&outcome, Outcome::Exited { cause: Cause::Own, used, .. } if !used.out_of_memory);
@@ -492,6 +412,7 @@ impl Shim {
             std::thread::sleep(RECORD_RETRY);
         }
         self.ready(Phase::Ended);
+        self.well_ended = Some(outcome).filter(|_| is_well && self.control.held().is_none());
         Ok(())
     }
 
@@ -530,14 +451,15 @@ impl Shim {
     fn reap(&mut self) -> io::Result<Vec<Seen>> {
         let mut seen = Vec::new();
         loop {
-            let (pid, exit) = match reap()? {
-                Reaped::Ended(pid, exit) => (pid, exit),
+            let (pid, exit, used) = match reap()? {
+                Reaped::Ended(pid, exit, used) => (pid, exit, used),
                 Reaped::NoneYet => return Ok(seen),
                 Reaped::AllGone => {
                     seen.push(Seen::AllGone);
                     return Ok(seen);
                 }
             };
+            self.gauge.iter_mut().for_each(|gauge| gauge.count(used));
             self.steps.ended(pid);
             if Some(pid) == self.rank {
                 // The process may have reported just before its end that it could not become the command.

@@ -17,8 +17,8 @@ use nix::unistd::{ForkResult, fork, setsid};
 
 use super::contain;
 use super::inside::Container;
+use super::order::{Order, node_fault, record as write_record, take_stdout, wait_until_ready, watch_over};
 use super::record::{self, Spec};
-use super::single::{Order, node_fault, record as write_record, take_stdout, wait_until_ready, watch_over};
 
 /// Argument before `LOCK DIR` of each rank; LOCK is a descriptor's number.
 pub const TOGETHER: &str = "--together";

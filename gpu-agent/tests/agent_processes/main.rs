@@ -25,6 +25,7 @@ mod released;
 mod shared;
 mod site;
 mod starts;
+mod staying;
 mod steps;
 
 use std::ffi::OsString;
@@ -73,6 +74,7 @@ fn main() -> ExitCode {
         hindered::TESTS,
         shared::TESTS,
         starts::TESTS,
+        staying::TESTS,
         commands::TESTS,
         left::TESTS,
         neighbours::TESTS,

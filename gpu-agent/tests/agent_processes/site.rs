@@ -325,6 +325,10 @@ pub fn agent_main(args: &[String]) -> i32 {
                     let most = Some(bytes.parse().unwrap());
                     setrlimit(Resource::Fsize, Rlimit { current: most, maximum: most }).unwrap();
                 }
+                Some(("soft_largest", bytes)) => {
+                    setrlimit(Resource::Fsize, Rlimit { current: Some(bytes.parse().unwrap()), maximum: None })
+                        .unwrap();
+                }
                 Some(("soft_cpu", seconds)) => limit_cpu(seconds, None),
                 Some(("hard_cpu", seconds)) => limit_cpu(seconds, Some(seconds.parse().unwrap())),
                 Some(("keep", ms)) => options.keep_output = Duration::from_millis(ms.parse().unwrap()),

@@ -50,6 +50,7 @@ use crate::agent::renewal::Renewal;
 use crate::agent::retention::Steady;
 use crate::agent::session::{PATIENCE, Troubles};
 use crate::agent::shims::Shims;
+use crate::agent::staying::Staying;
 use crate::agent::turnover::Turnover;
 use crate::agent::undying::Undying;
 use crate::agent::writer::{self, Writer};
@@ -114,7 +115,7 @@ impl Agent {
         let cluster = Arc::new(Mutex::new(joined.cluster.clone()));
         let inputs = Inputs::new(attempts.clone(), CLIENT_COMES);
         let named = (&*machine.name, tls.is_some());
-        let forker = Forker::new(&options.shim);
+        let (forker, staying) = (Forker::new(&options.shim), Staying::new(lane.handle.clone()));
         let needs = Needs::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), forker.clone());
         if let Err(error) = program::link(&program::dir_beside(attempts.root())) {
             tracing::warn!(%error, "no link to this program was made: jobs find ares only if their PATH has it");
@@ -201,6 +202,7 @@ impl Agent {
             accounts,
             needs,
             forker,
+            staying,
             access,
             unreached: Unreached::default(),
             containers,
@@ -265,6 +267,7 @@ impl Agent {
             refusal: self.no_jobs.as_ref().map(|no_jobs| no_jobs.why.clone()),
             access: self.access.clone(),
             forker: self.forker.clone(),
+            staying: self.staying.clone(),
             containment,
             containers: containers::dir_of(&self.identity.dir),
             enforced,

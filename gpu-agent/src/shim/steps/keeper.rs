@@ -22,10 +22,10 @@ use super::session::{LAST_WORDS, SOON, Session};
 use super::{link, name_of, terminal};
 use crate::discovery::amd;
 use crate::shim::inside::Container;
+use crate::shim::order::{take_stdin, take_stdout};
 use crate::shim::rank::{self, Answer, Ends, Failure, Starting};
 use crate::shim::reap::{Reaped, reap};
 use crate::shim::record::{Attached, Containment, Exit, Spec, User};
-use crate::shim::single::{take_stdin, take_stdout};
 use crate::shim::{contain, output};
 
 /// How long what the command leaves behind may pass on its last output.
@@ -286,7 +286,7 @@ impl<'a> Running<'a> {
     fn reap(&mut self) -> bool {
         loop {
             match reap() {
-                Ok(Reaped::Ended(pid, exit)) if pid == self.command => {
+                Ok(Reaped::Ended(pid, exit, _)) if pid == self.command => {
                     self.look_at_start();
                     self.exit = Some((exit, Instant::now()));
                 }

@@ -1,0 +1,117 @@
+//! From the agent's order to the process that watches over its rank.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use nix::unistd::{ForkResult, fork, setsid};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::time::Timespec;
+
+use super::inside::Container;
+use super::reap::reaped_ms;
+use super::record::{self, Ended, Outcome, Pid, Spec};
+use super::single::Shim;
+use super::{contain, limits};
+use crate::clock::wall_ms;
+
+/// How long the agent waits at most for a rank to run before the launching process returns.
+const AGENT_WAITS: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
+
+/// What the agent hands to the shim of one rank.
+pub(super) struct Order {
+    pub(super) dir: PathBuf,
+    /// Held until the rank's end is on record.
+    pub(super) lock: OwnedFd,
+    pub(super) spec: Spec,
+    /// Standard input of the rank; `None` = none.
+    pub(super) input: Option<OwnedFd>,
+    /// Of the rank's container.
+    pub(super) container: Option<Container>,
+}
+
+/// Starts the shim of a rank that is alone on its machine.
+pub(super) fn launch(dir: &Path) -> io::Result<()> {
+    let (lock, input) = (take_stdin()?, take_stdout()?);
+    let spec = match Spec::take(dir) {
+        Ok(spec) => spec,
+        Err(error) => return record(dir, node_fault("shim", &error)),
+    };
+    let order = Order { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
+    let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
+    separate(order, |order| watch_over(order, told, Path::new(record::PROC)))?;
+    wait_until_ready(&ready);
+    Ok(())
+}
+
+/// Makes what contains the rank, and forks the process that does `watch`.
+pub(super) fn separate(mut order: Order, watch: impl FnOnce(Order) -> io::Result<()>) -> io::Result<()> {
+    let separated = Container::of(&order.spec).and_then(|container| {
+        order.container = container;
+        contain::separate(&order.spec.containment, order.container.as_ref())
+    });
+    if let Err(error) = separated {
+        return record(&order.dir, node_fault("shim", &error));
+    }
+    // SAFETY: this process has one thread.
+    match unsafe { fork() } {
+        Ok(ForkResult::Parent { .. }) => Ok(()),
+        Ok(ForkResult::Child) => std::process::exit(i32::from(watch(order).is_err())),
+        Err(errno) => record(&order.dir, node_fault("fork", &errno.into())),
+    }
+}
+
+/// Returns when the watching process reports that it is ready, or dies. After a limit it returns anyway: the agent must
+/// be able to reach a rank that hangs on the way to its command.
+/// False after that limit.
+pub fn wait_until_ready(ready: &OwnedFd) -> bool {
+    poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&AGENT_WAITS)).is_ok_and(|closed| closed > 0)
+}
+
+/// The lock arrives as standard input, so it is held without a gap from before this process existed. It moves to
+/// another descriptor, since the rank needs standard input.
+pub(super) fn take_stdin() -> io::Result<OwnedFd> {
+    let lock = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdin(), 10)?;
+    rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
+    Ok(lock)
+}
+
+/// If the rank reads input, its pipe arrives as standard output.
+pub(super) fn take_stdout() -> io::Result<OwnedFd> {
+    let pipe = rustix::io::fcntl_dupfd_cloexec(rustix::stdio::stdout(), 10)?;
+    rustix::stdio::dup2_stdout(File::options().write(true).open("/dev/null")?)?;
+    Ok(pipe)
+}
+
+pub(super) fn node_fault(what: &str, error: &io::Error) -> Outcome {
+    Outcome::LaunchFailed { node_fault: true, in_vain: false, why: format!("{what}: {error}") }
+}
+
+pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
+    Ended { outcome, wall_ms: wall_ms(), left: Vec::new() }.write(dir)
+}
+
+/// `proc`: a mount of /proc that shows this process under the number by which the agent knows it.
+pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result<()> {
+    settle(&order, proc)?.map_or(Ok(()), |me| watch(order, told, me).map(drop))
+}
+
+/// Makes this process one that can watch over ranks, and returns it as the agent knows it. `None` = it can't, which is on record.
+pub(super) fn settle(order: &Order, proc: &Path) -> io::Result<Option<Pid>> {
+    let _ = setsid();
+    match Pid::of_self(proc).and_then(|me| contain::settle(&order.spec.containment).map(|()| me)) {
+        Ok(me) => Ok(Some(me)),
+        Err(error) => record(&order.dir, node_fault("shim", &error)).map(|()| None),
+    }
+}
+
+/// Returns as [`Shim::run`] does, with the rank's lock free.
+pub(super) fn watch(order: Order, told: OwnedFd, me: Pid) -> io::Result<Option<Outcome>> {
+    let Order { dir, lock: _lock, spec, input, container } = order;
+    let noted = me.write(&dir, reaped_ms(), &limits::paths(&spec.limits, &spec.cpus));
+    match noted.and_then(|()| Shim::new(&dir, spec, (input, container), told)) {
+        Ok(shim) => shim.run(),
+        Err(error) => record(&dir, node_fault("shim", &error)).map(|()| None),
+    }
+}
