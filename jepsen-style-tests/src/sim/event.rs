@@ -169,7 +169,6 @@ pub enum Event {
         leadership: u64,
         /// Placements, then preemptions.
         plans: Vec<statemachine::Command>,
-        unfinished: bool,
     },
     AgentTick {
         agent: usize,

@@ -1,11 +1,13 @@
 //! The leader's planner: it is woken by changes, plans over the state with the real `scheduling::plan`, and proposes what it planned.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use raft_node::leader::cycles::{Cost, Cycles};
 use raft_node::leader::duties;
 use raft_node::leader::replan::Settled;
 use scheduling::Reason;
-use scheduling::plan::{Cache, Limits, plan};
+use scheduling::plan::{Cache, plan};
 use statemachine::command::{Place, PlacePart};
 use statemachine::state::Kin;
 use statemachine::{Command, NodeId, Outcome, Reply};
@@ -15,36 +17,35 @@ use super::leader::{Waiter, cmd_of};
 use super::world::World;
 
 const PLAN_US: u64 = 1_000;
-const PLAN_IDLE_US: u64 = 2_000_000;
 /// No queue here is long, so one cycle in so many counts as long: for a while short ones follow, with a front of few jobs.
 const LONG: u64 = 8;
-const REST_US: u64 = 300_000;
+const LONG_TAKES: Duration = Duration::from_millis(100);
 const FRONT: usize = 3;
 
-#[derive(Default)]
 pub struct Planner {
     pub cache: Cache,
-    limits: Limits,
+    cycles: Cycles,
     settled: Option<Settled>,
     /// Plans that wait for their outcome; 0 = none.
     proposed: usize,
     placed: usize,
-    unfinished: bool,
     /// The newest planned cycle: events of older ones are dropped.
     serial: u64,
     due: bool,
     busy: bool,
     /// Something changed while a cycle was under way.
     woken: bool,
-    reached: Option<scheduling::order::Position>,
-    rests_until: u64,
-    /// The cycle under way has looked at the first jobs alone.
-    is_front: bool,
 }
 
 impl Planner {
     pub fn new(cache: Cache) -> Self {
-        Self { cache, limits: Limits::of_leader(), ..Self::default() }
+        let cycles = Cycles::new(FRONT);
+        Self { cache, cycles, settled: None, proposed: 0, placed: 0, serial: 0, due: false, busy: false, woken: false }
+    }
+
+    /// The time until the next cycle, if nothing changes.
+    fn idle_us(&self, now: u64) -> u64 {
+        (self.cycles.idle(Duration::from_micros(now)).as_micros() as u64).max(PLAN_US)
     }
 }
 
@@ -77,28 +78,27 @@ impl World {
             return;
         }
         leadership.planner.due = false;
+        leadership.planner.cycles.wake(Duration::from_micros(now));
         if replica.state.index.queue.is_empty() {
-            return;
+            return leadership.planner.cycles.queue_is_empty();
         }
         let unheard = leadership.keeper.unusable(&replica.state, leadership.now_ms(&replica.clock, now));
         let planner = &mut leadership.planner;
         if planner.settled.as_mut().is_some_and(|settled| settled.still_holds(&replica.state, &unheard)) {
-            return self.plan_after(at, PLAN_IDLE_US);
+            let wait = planner.idle_us(now);
+            return self.plan_after(at, wait);
         }
-        let rests = now < planner.rests_until;
-        let limits = if rests { planner.limits.of_front(FRONT) } else { planner.limits.clone() };
+        let limits = planner.cycles.limits();
         let made = plan(&replica.state, &mut planner.cache, &limits, &unheard);
         let apart = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::Topology { .. }));
         let set_aside = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::SetAside { .. }));
         planner.settled = Settled::after(&made, &limits, &replica.state, unheard);
-        planner.is_front = rests && made.unfinished;
-        if !planner.is_front {
-            planner.reached = made.reached.clone();
-            planner.limits.memory = made.memory(&replica.state);
-            planner.rests_until = if serial.is_multiple_of(LONG) { now + REST_US } else { 0 };
-        } else if !made.places.is_empty() {
+        if planner.cycles.ends_at_front(&made) && !made.places.is_empty() {
             self.sometimes.hit("a short cycle started a job between two long ones");
         }
+        let is_long = serial.is_multiple_of(LONG);
+        let cost = Cost { took: if is_long { LONG_TAKES } else { Duration::ZERO }, is_long };
+        planner.cycles.planned(&made, made.memory(&replica.state), cost, Duration::from_micros(now));
         planner.busy = true;
         planner.woken = false;
         for gang in made.places.iter().filter(|place| place.parts.len() > 1) {
@@ -122,7 +122,6 @@ impl World {
         if overtakes {
             self.sometimes.hit("a younger job stood before an older one by its ratio");
         }
-        let unfinished = made.unfinished;
         let mut placements = made.commands();
         if self.planner_wrong_until > now {
             placements.iter_mut().flat_map(|plan| &mut plan.places).for_each(|place| self.misplace(at, place));
@@ -137,7 +136,7 @@ impl World {
         }
         // Planning takes time: the plan meets the state as it is by then.
         let wait = self.rng.tail(1_500);
-        self.after(wait, Event::Planned { replica: at, leadership: id, plans, unfinished });
+        self.after(wait, Event::Planned { replica: at, leadership: id, plans });
     }
 
     /// The fault of a wrong planner: sends half of the gangs to random machines.
@@ -152,11 +151,10 @@ impl World {
         }
     }
 
-    pub fn planned(&mut self, at: usize, id: u64, plans: Vec<Command>, unfinished: bool) {
+    pub fn planned(&mut self, at: usize, id: u64, plans: Vec<Command>) {
         let Some(leadership) = self.leadership(at, id) else { return };
         leadership.planner.proposed = plans.len();
         leadership.planner.placed = 0;
-        leadership.planner.unfinished = unfinished;
         if plans.is_empty() {
             return self.plan_over(at);
         }
@@ -195,13 +193,8 @@ impl World {
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
         let planner = &mut leadership.planner;
         planner.busy = false;
-        if planner.is_front {
-            let left = planner.rests_until.saturating_sub(self.now);
-            let idle = planner.placed == 0 && !planner.woken;
-            return self.plan_after(at, if idle { left.max(PLAN_US) } else { PLAN_US });
-        }
-        planner.limits.after = if planner.unfinished && planner.placed == 0 { planner.reached.take() } else { None };
-        let idle = planner.placed == 0 && !planner.unfinished && !planner.woken;
-        self.plan_after(at, if idle { PLAN_IDLE_US } else { PLAN_US });
+        let waits = planner.cycles.applied(planner.placed) && !planner.woken;
+        let wait = if waits { planner.idle_us(self.now) } else { PLAN_US };
+        self.plan_after(at, wait);
     }
 }

@@ -194,9 +194,7 @@ impl World {
             Event::Duty { replica, leadership } => self.duty(replica, leadership),
             Event::Links { replica, leadership } => self.links(replica, leadership),
             Event::Plan { replica, leadership, serial } => self.plan(replica, leadership, serial),
-            Event::Planned { replica, leadership, plans, unfinished } => {
-                self.planned(replica, leadership, plans, unfinished)
-            }
+            Event::Planned { replica, leadership, plans } => self.planned(replica, leadership, plans),
             Event::AgentTick { agent, life, at } => self.agent_tick(agent, life, at),
             Event::Agent { agent, life, event } => self.agent_event(agent, life, *event),
             Event::StartAgent { agent } => self.start_agent(agent),

@@ -13,7 +13,7 @@ use tokio::sync::{Notify, mpsc};
 use super::LeaderContext;
 use super::affected_nodes::{Affected, AffectedNodes};
 use super::offered::Offered;
-use super::pace::Pace;
+use super::pace::{self, Pace};
 
 /// While changes go on, those within this time make one message.
 const COALESCE: Duration = Duration::from_millis(2);
@@ -158,9 +158,9 @@ impl LeaderContext {
 pub(super) async fn run(context: Arc<LeaderContext>) {
     let mut applied = context.replica.applied();
     let mut touched = AffectedNodes::new(&context.replica.state());
-    let mut pace = Pace::of(COALESCE);
+    let (mut pace, clock) = (Pace::of(COALESCE), tokio::time::Instant::now());
     while applied.changed().await.is_ok() {
-        pace.wait().await;
+        pace::sleep(pace.pause(clock.elapsed())).await;
         applied.mark_unchanged();
         match context.replica.look(|state| touched.follow(state)) {
             Some(nodes) if nodes.is_empty() => {}

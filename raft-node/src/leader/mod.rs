@@ -4,6 +4,7 @@
 pub mod affected_nodes;
 pub mod beats;
 mod certificates;
+pub mod cycles;
 pub mod desired;
 pub mod duties;
 mod elsewhere;

@@ -2,40 +2,38 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until};
-
 /// Rounds that may follow each other without a wait: a job's submission, placement, start and end.
 const BURST: u32 = 4;
 
+/// All times count from one moment of the caller's choice.
 pub(super) struct Pace {
     every: Duration,
     /// When the rounds so far would have ended if each had waited.
-    due: Instant,
+    due: Duration,
 }
 
 impl Pace {
     /// One round in this time, in the long run.
     pub(super) fn of(every: Duration) -> Self {
-        Self { every, due: Instant::now() }
+        Self { every, due: Duration::ZERO }
     }
 
-    /// Call it before each round.
-    pub(super) async fn wait(&mut self) {
-        if let Some(at) = self.next(Instant::now()) {
-            sleep_until(at).await;
-        }
-    }
-
-    /// When the next round may begin; `None` = at once.
-    fn next(&mut self, now: Instant) -> Option<Instant> {
-        self.due = self.due.max(now) + self.every;
-        let ahead = self.every * BURST;
-        (self.due > now + ahead).then(|| self.due - ahead)
+    /// How long the next round must wait. Call it once for each round.
+    pub(super) fn pause(&mut self, now: Duration) -> Duration {
+        self.owe(self.every, now);
+        self.due.saturating_sub(now + self.every * BURST)
     }
 
     /// Counts a rest that the loop owes.
-    pub(super) fn owe(&mut self, rest: Duration) {
-        self.due = self.due.max(Instant::now()) + rest;
+    pub(super) fn owe(&mut self, rest: Duration, now: Duration) {
+        self.due = self.due.max(now) + rest;
+    }
+}
+
+/// For no time at all, tokio would sleep until its next millisecond.
+pub(super) async fn sleep(pause: Duration) {
+    if !pause.is_zero() {
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -46,13 +44,12 @@ mod tests {
     #[test]
     fn a_few_rounds_go_at_once_and_many_in_step() {
         let every = Duration::from_millis(10);
-        let mut pace = Pace::of(every);
-        let mut now = pace.due;
+        let (mut pace, mut now) = (Pace::of(every), Duration::ZERO);
         for _ in 0..2 {
             let began = now;
             for round in 1..=20u32 {
-                now = pace.next(now).unwrap_or(now);
-                assert_eq!(now - began, every * round.saturating_sub(BURST));
+                now += pace.pause(now);
+                assert_eq!(now, began + every * round.saturating_sub(BURST));
             }
             now += every * BURST;
         }

@@ -2,38 +2,27 @@
 //! Policy never runs inside apply, so a slow plan can't stall the log; apply checks every placement again.
 //!
 //! While few jobs wait, it also plans on the preview of an entry, and the plan then travels in that entry.
-//! While many wait, it rests after each long cycle, and meanwhile plans for the front of the queue alone
-//! (docs/decisions/0059-short-cycles-between-long-ones.md).
+//! [`Cycles`] decides when a cycle runs, and how far it looks.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use scheduling::plan::{Cache, Limits, plan};
+use scheduling::plan::{Cache, plan};
 use scheduling::recall;
 use statemachine::command::Preempt;
 use statemachine::{Cmd, Command};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::cycles::{Cost, Cycles, FRONT, IDLE};
 use super::duties::ACTOR;
-use super::pace::Pace;
+use super::pace;
 use super::replan::Settled;
 use super::times::Times;
 use super::{Kept, LeaderContext};
 use crate::proposer::Preview;
 use crate::replica::Applied;
 
-/// While changes go on, those within this time share one cycle.
-const COALESCE: Duration = Duration::from_millis(2);
-/// While changes never stop, the planner rests this many times as long as its last cycle took. So long cycles use at
-/// most a quarter of a core, and so do the others.
-const REST: u32 = 3;
-/// A cycle of more steps is long: it takes some milliseconds.
-const QUICK_STEPS: u64 = 4_096;
-/// A cycle for the front of the queue ends behind so many jobs that don't start.
-const FRONT: usize = 128;
-/// A new cycle begins after this time even without a change: a node may have gone silent.
-const IDLE: Duration = Duration::from_secs(2);
 /// Entries wait for their plans only after a quick cycle, and with at most so many jobs in the queue.
 const FEW_JOBS: usize = 64;
 
@@ -41,19 +30,15 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
     let mut applied = context.replica.applied();
     let take = move || kept.lock().map(|mut cache| std::mem::take(&mut *cache)).unwrap_or_default();
     let mut cache = tokio::task::spawn_blocking(take).await.unwrap_or_default();
-    let mut limits = Limits::of_leader();
+    let (mut cycles, clock) = (Cycles::new(FRONT), Instant::now());
     let mut settled: Option<Settled> = None;
     // The first cycle goes on with what the last leader had planned.
     let mut is_new = true;
-    let mut pace = Pace::of(COALESCE);
     // Nothing more can start before a change.
     let mut waits = false;
-    let mut is_quick = false;
-    // The end of the rest after a long cycle.
-    let mut rest: Option<Instant> = None;
     loop {
-        let takes_preview = is_quick && context.replica.look(|state| state.index.queue.len() <= FEW_JOBS);
-        let idle = rest.map_or(IDLE, |end| IDLE.min(end.saturating_duration_since(Instant::now())));
+        let takes_preview = cycles.is_quick() && context.replica.look(|state| state.index.queue.len() <= FEW_JOBS);
+        let idle = cycles.idle(clock.elapsed());
         let woken = if waits { wait(&context, &mut applied, takes_preview, idle).await } else { Woken::Change };
         waits = true;
         let (state, preview) = match woken {
@@ -63,15 +48,14 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
                 _ => continue,
             },
             Woken::Change => {
-                pace.wait().await;
-                rest.take_if(|end| *end <= Instant::now());
+                pace::sleep(cycles.pause(clock.elapsed())).await;
+                cycles.wake(clock.elapsed());
                 // Marked before the look, so that a later change wakes the loop again.
                 applied.mark_unchanged();
                 match look(&context, &mut settled) {
                     Look::Empty => {
-                        // What users had running when the last job left the queue says nothing of the next one.
-                        limits.memory = Arc::default();
-                        context.set_planned(Arc::default());
+                        cycles.queue_is_empty();
+                        context.set_planned(cycles.memory());
                         continue;
                     }
                     Look::Settled => continue,
@@ -81,7 +65,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
         };
         let unheard = context.unusable(&state);
         let began = Instant::now();
-        let mut within = if rest.is_some() { limits.of_front(FRONT) } else { limits.clone() };
+        let mut within = cycles.limits();
         let begins = std::mem::take(&mut is_new);
         let planned = tokio::task::spawn_blocking(move || {
             if begins {
@@ -96,7 +80,8 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
         let took = began.elapsed();
         let Ok((plan, kept, nothing_more, memory)) = planned else {
             tracing::error!("the planner panicked; it begins anew with an empty cache");
-            (cache, waits, is_quick) = (Cache::default(), false, false);
+            (cache, waits) = (Cache::default(), false);
+            cycles.failed();
             tokio::time::sleep(IDLE).await;
             continue;
         };
@@ -104,31 +89,11 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
         cache = kept;
         // The real entry may have other revisions than its preview.
         settled = nothing_more.filter(|_| preview.is_none());
-        let unfinished = plan.unfinished;
-        let is_long = plan.steps > QUICK_STEPS;
-        // A cycle within a rest may be long, too: few jobs cost many steps on many machines.
-        if rest.is_some() || !is_long {
-            pace.owe(took * REST);
-        }
-        // Such a cycle leaves memory and position alone: it knows nothing of the jobs further behind.
-        let is_front = rest.is_some() && unfinished;
-        if !is_front {
-            rest = is_long.then(|| Instant::now() + took * REST);
-            is_quick = !is_long && !unfinished;
-            limits.memory = memory.clone();
-            context.set_planned(memory);
-        }
+        cycles.planned(&plan, memory, Cost::of(&plan, took), clock.elapsed());
+        context.set_planned(cycles.memory());
         // Placements go first: preemptions were planned on top of them.
-        let placed = propose(&context, plan.commands()).await + preempt(&context, plan.preempts).await;
-        if is_front {
-            waits = placed == 0;
-            continue;
-        }
-        // A cycle that ran out of steps continues behind the last job that it looked at, whatever it placed, so that
-        // jobs behind many blocked ones get their turn. A cycle that reached its limit of placements begins again at
-        // the front.
-        limits.after = if unfinished && (placed == 0 || plan.steps >= limits.steps) { plan.reached } else { None };
-        waits = placed == 0 && !unfinished;
+        let accepted = propose(&context, plan.commands()).await + preempt(&context, plan.preempts).await;
+        waits = cycles.applied(accepted);
     }
 }
 

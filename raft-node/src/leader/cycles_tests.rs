@@ -1,0 +1,106 @@
+use super::*;
+
+const MS: Duration = Duration::from_millis(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn complete(steps: u64) -> Plan {
+    Plan { steps, ..Plan::default() }
+}
+
+fn unfinished(steps: u64) -> Plan {
+    Plan { steps, unfinished: true, reached: Some(Position::default()), ..Plan::default() }
+}
+
+/// Ends a cycle at `now`, of which apply accepts so many placements. A step takes 250 ns.
+fn end(cycles: &mut Cycles, plan: &Plan, accepted: usize, now: Duration) -> bool {
+    cycles.planned(plan, Arc::default(), Cost::of(plan, took(plan)), now);
+    cycles.applied(accepted)
+}
+
+fn took(plan: &Plan) -> Duration {
+    Duration::from_nanos(250 * plan.steps)
+}
+
+#[derive(Debug, Default)]
+struct Seen {
+    /// Part of a core.
+    load: f64,
+    /// Cycles that came to the end of the queue.
+    complete: u32,
+    longest_pause: Duration,
+}
+
+/// A minute in which changes never stop.
+fn under_load(front: &Plan, whole: &Plan) -> Seen {
+    let (mut cycles, mut now, mut seen) = (Cycles::new(FRONT), Duration::ZERO, Seen::default());
+    while now < MINUTE {
+        let pause = cycles.pause(now);
+        now += pause;
+        cycles.wake(now);
+        let plan = if cycles.limits().passed == FRONT { front } else { whole };
+        now += took(plan);
+        end(&mut cycles, plan, 1, now);
+        seen.load += took(plan).div_duration_f64(MINUTE);
+        seen.complete += u32::from(!plan.unfinished);
+        seen.longest_pause = seen.longest_pause.max(pause);
+    }
+    seen
+}
+
+#[test]
+fn the_front_of_a_long_queue_is_served_between_whole_cycles() {
+    let seen = under_load(&unfinished(2_000), &complete(400_000));
+    assert!(seen.longest_pause < 5 * MS, "{seen:?}");
+    assert!((145..=151).contains(&seen.complete), "one of 100 ms in each 400 ms: {seen:?}");
+}
+
+#[test]
+fn the_planner_takes_at_most_half_a_core() {
+    for whole in [100, QUICK_STEPS, QUICK_STEPS + 1, 40_000, 400_000] {
+        // Few jobs on many machines: the front is the whole queue.
+        let fronts = [1, whole / 100, whole / 2, whole].map(unfinished).into_iter().chain([complete(whole)]);
+        for front in fronts {
+            let seen = under_load(&front, &complete(whole));
+            assert!(seen.load < 0.51 && seen.complete > 0, "{} steps of {whole}: {seen:?}", front.steps);
+        }
+    }
+}
+
+#[test]
+fn a_whole_cycle_follows_the_rest_without_a_change() {
+    let mut cycles = Cycles::new(FRONT);
+    assert!(end(&mut cycles, &complete(400_000), 0, 100 * MS));
+    cycles.wake(150 * MS);
+    assert!(end(&mut cycles, &unfinished(2_000), 0, 151 * MS), "it waits, though it has not seen all jobs");
+    assert_eq!((cycles.idle(151 * MS), cycles.idle(500 * MS)), (249 * MS, Duration::ZERO));
+    cycles.wake(400 * MS);
+    assert_eq!((cycles.limits(), cycles.idle(400 * MS)), (Limits::of_leader(), IDLE));
+    assert!(!cycles.is_quick());
+    assert!(!end(&mut cycles, &complete(100), 1, 401 * MS) && cycles.is_quick());
+}
+
+#[test]
+fn an_unfinished_cycle_is_continued_unless_its_placements_ended_it() {
+    let most = Limits::of_leader().steps;
+    for (steps, accepted, goes_on) in [(most, 0, true), (most, 5, true), (most / 2, 0, true), (most / 2, 5, false)] {
+        let mut cycles = Cycles::new(FRONT);
+        assert!(!end(&mut cycles, &unfinished(steps), accepted, Duration::ZERO));
+        assert_eq!(cycles.limits().after, None, "the front comes first");
+        end(&mut cycles, &unfinished(2_000), 1, MS);
+        cycles.wake(MINUTE);
+        assert_eq!(cycles.limits().after.is_some(), goes_on, "{steps} steps, {accepted} placements");
+        end(&mut cycles, &complete(100), 0, MINUTE);
+        assert_eq!(cycles.limits().after, None);
+    }
+}
+
+#[test]
+fn a_cycle_for_the_front_leaves_the_memory_alone() {
+    let (mut cycles, memory) = (Cycles::new(FRONT), Arc::<Memory>::default());
+    let whole = complete(400_000);
+    cycles.planned(&whole, memory.clone(), Cost::of(&whole, took(&whole)), Duration::ZERO);
+    end(&mut cycles, &unfinished(2_000), 0, MS);
+    assert!(Arc::ptr_eq(&cycles.limits().memory, &memory));
+    cycles.queue_is_empty();
+    assert!(!Arc::ptr_eq(&cycles.memory(), &memory));
+}
