@@ -20,6 +20,7 @@ pub mod forker;
 mod gauge;
 pub mod glance;
 pub mod groups;
+mod heritage;
 mod hidden;
 pub mod inside;
 pub mod limits;

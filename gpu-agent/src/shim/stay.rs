@@ -1,6 +1,6 @@
 //! A shim stays a moment after its rank, and takes the next one of the same user: its namespaces, its fork and its exit cost more than
 //! a short task does. It has one rank at a time. It stays only if the last one has ended by itself, that is on disk, and nothing of it
-//! is left: no process, no thread, no mount.
+//! is left: no process, no thread, no mount, and no change of what ranks inherit.
 //!
 //! Orders come by its *line*, a socket to the agent that made it. So the shim of an agent that is gone ends with its rank, as every
 //! later agent expects.
@@ -17,6 +17,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::Timespec;
 
 use super::backstop::Alarm;
+use super::heritage::Heritage;
 use super::record::{Containment, Outcome, Spec};
 use crate::clock::boot_ms;
 
@@ -54,6 +55,7 @@ pub(super) struct Stay {
     alarm: Alarm,
     /// Ranks get it, and the shim raises its own for their logs.
     file_size: Rlimit,
+    heritage: Heritage,
     ranks: u32,
 }
 
@@ -61,17 +63,17 @@ impl Stay {
     /// Call it in the shim's namespaces, before its first rank.
     pub fn new(line: OwnedFd) -> Option<Self> {
         let (mounts, alarm) = (Mounts::of_self()?, Alarm::new().ok()?);
-        Some(Self { line, mounts, alarm, file_size: getrlimit(Resource::Fsize), ranks: 0 })
+        Some(Self { line, mounts, alarm, file_size: getrlimit(Resource::Fsize), heritage: Heritage::now(), ranks: 0 })
     }
 
     /// Tells the agent how the last rank ended, and waits. Returns the line once a read of it does not block: that finds an order, or
     /// its end. `None` = the shim must exit.
     pub fn offer(&mut self, last: &Outcome) -> Option<&OwnedFd> {
         self.ranks += 1;
-        if self.ranks >= RANKS || self.mounts.have_changed() {
+        setrlimit(Resource::Fsize, self.file_size).ok()?;
+        if self.ranks >= RANKS || self.mounts.have_changed() || Heritage::now() != self.heritage {
             return None;
         }
-        setrlimit(Resource::Fsize, self.file_size).ok()?;
         self.alarm.set(boot_ms() + STAYS.as_millis() as u64);
         send(&self.line, &serde_json::to_vec(last).ok()?, SendFlags::NOSIGNAL).ok()?;
         if poll(&mut [PollFd::new(&self.line, PollFlags::IN)], Timespec::try_from(STAYS).ok().as_ref()) != Ok(1) {

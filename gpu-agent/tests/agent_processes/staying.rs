@@ -16,6 +16,7 @@ tests![
     a_later_rank_of_a_shim_has_its_own_deadline_without_the_agent,
     a_later_rank_of_a_shim_is_taken_over_by_the_next_agent,
     a_shim_serves_one_user_and_no_rank_after_a_stop,
+    what_a_job_does_to_its_shim_reaches_no_other_job,
     a_shim_that_is_killed_or_stopped_between_two_ranks_costs_no_job,
     a_rank_sees_the_machines_present_mounts_and_none_of_an_earlier_rank,
 ];
@@ -170,6 +171,28 @@ async fn a_shim_serves_one_user_and_no_rank_after_a_stop() {
     row.site.until_log(row.token, 0, |log| log == "up\n").await;
     assert_eq!(row.cancel().await.cause, "STOPPED");
     assert!(!shim.is_alive());
+}
+
+async fn what_a_job_does_to_its_shim_reaches_no_other_job() {
+    let Some(mut row) = Row::new(97_600, &["root"]).await else { return };
+    let look = "nice; ionice; chrt -p $$ | cut -d: -f2; cat /proc/self/limits /proc/self/oom_score_adj; nproc";
+    row.run(look).await;
+    let untouched = row.log();
+    for change in [
+        "renice -n 19 -p $PPID",
+        "prlimit --pid $PPID --nofile=200:200",
+        "prlimit --pid $PPID --msgqueue=1:",
+        "prlimit --pid $PPID --fsize=9999999:9999999",
+        "ionice -c 3 -p $PPID",
+        "chrt --batch -p 0 $PPID",
+        "taskset -cp $(taskset -cp $PPID | grep -o '[0-9]*$') $PPID",
+        "echo 700 >/proc/$PPID/oom_score_adj",
+    ] {
+        row.run(change).await;
+        assert!(row.exit().await.exit == Some(Exit::default()) || !is_root(), "{change}: {}", row.log());
+        row.run(look).await;
+        assert_eq!(row.log(), untouched, "after {change}");
+    }
 }
 
 async fn a_shim_that_is_killed_or_stopped_between_two_ranks_costs_no_job() {
