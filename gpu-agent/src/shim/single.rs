@@ -199,11 +199,23 @@ impl Shim {
         while let Ok(Some(info)) = self.signals.read_signal() {
             self.deadline.tell(told::deadline(&info).unwrap_or(0));
             let signal = info.ssi_signo as i32;
-            if signal != Signal::SIGCHLD as i32 && signal != Signal::SIGUSR1 as i32 {
+            let is_wake = signal == Signal::SIGCHLD as i32 || signal == Signal::SIGUSR1 as i32;
+            if !is_wake && !self.is_of_job(info.ssi_pid as i32) {
                 self.step(Seen::Signalled)?;
             }
         }
         Ok(())
+    }
+
+    /// Whether the sender of a signal is known to belong to the job. A `kill $PPID` is no shutdown, after which the job would start again.
+    fn is_of_job(&self, sender: i32) -> bool {
+        match self.spec.containment {
+            // Processes outside have no number here.
+            Containment::PidNamespace { .. } => sender != 0,
+            _ => {
+                self.rank == Some(Pid::from_raw(sender)) || contain::descendants(Pid::this().as_raw()).contains(&sender)
+            }
+        }
     }
 
     fn step(&mut self, seen: Seen) -> io::Result<()> {

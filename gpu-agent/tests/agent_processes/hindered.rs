@@ -213,14 +213,15 @@ async fn a_stopped_visitor_of_its_namespace_keeps_no_job_from_its_end() {
 }
 
 async fn a_job_may_signal_its_parent() {
-    let (leader, mut site) = (Leader::start().await, Site::with("n1", &["root", "weak"]));
-    site.start(&leader.addr);
-    leader.registered(1).await;
-    leader.grant(
-        "n1",
-        lease(823),
-        &["sh", "-c", "for name in ALRM USR2 PIPE 34; do kill -$name $PPID; done; sleep 0.2"],
-    );
-    let exits = leader.exits(823).await;
-    assert_eq!((exits[0].cause.as_str(), exits[0].exit.as_ref().unwrap().code), ("OWN", 0));
+    // The last signal comes from a process that has ended when the shim sees it.
+    let script = "for name in ALRM USR2 PIPE 34 HUP INT QUIT; do kill -$name $PPID; done; sleep 0.2; kill $PPID";
+    for (kind, ranks) in [(&["root", "weak"][..], 1), (&["root"], 1), (&["root"], 2)] {
+        let (leader, mut site) = (Leader::start().await, Site::with("n1", kind));
+        site.start(&leader.addr);
+        leader.registered(1).await;
+        leader.grant("n1", DesiredLease { ranks, world_size: ranks, ..lease(823) }, &["sh", "-c", script]);
+        let exits = leader.exits(823).await;
+        let ends: Vec<_> = exits.iter().map(|end| (end.cause.as_str(), end.exit.as_ref().unwrap().code)).collect();
+        assert_eq!(ends, vec![("OWN", 0); ranks as usize], "{kind:?}");
+    }
 }
