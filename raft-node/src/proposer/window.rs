@@ -7,8 +7,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Most entries under way at once: full ones need so many to keep a slow link or disk busy.
 const IN_FLIGHT: usize = 8;
-/// So many go out however small they are: one is stored while the other is applied and answered.
-const PROMPT: usize = 2;
+/// So many go out however small they are: some are stored while others are applied and answered.
+const PROMPT: usize = 4;
 /// The longest wait of a further one.
 const GATHERS: Duration = Duration::from_millis(5);
 
@@ -50,15 +50,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_third_entry_waits_until_one_returns() {
-        let window = Window::new();
-        let (first, _second) = (window.enter().await, window.enter().await);
-        assert!(window.gather().now_or_never().is_some());
-        let (_third, mut gathers) = (window.enter().await, pin!(window.gather()));
+    async fn a_further_entry_waits_until_one_returns() {
+        let (window, mut places) = (Window::new(), Vec::new());
+        while places.len() < PROMPT {
+            places.push(window.enter().await);
+            assert!(window.gather().now_or_never().is_some());
+        }
+        let (_further, mut gathers) = (window.enter().await, pin!(window.gather()));
         assert!(gathers.as_mut().now_or_never().is_none());
-        drop(first);
+        places.pop();
         assert!(gathers.now_or_never().is_some());
-        assert_eq!(window.taken(), 2);
+        assert_eq!(window.taken(), PROMPT);
     }
 
     #[tokio::test]
