@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::errno::Errno;
+use nix::libc;
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::prctl;
-use nix::sys::signal::{SigHandler, SigSet, Signal, signal};
+use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{ForkResult, Gid, Pid, Uid, execve, execvpe, fork, getppid, setgid, setgroups, setsid, setuid};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{chdir, ioctl_tiocsctty};
@@ -143,7 +144,7 @@ pub fn start_on(
             let _ = rustix::io::write(&told, &bytes);
             // _exit, since none of the shim's destructors may run in the child.
             // SAFETY: ends the process.
-            unsafe { nix::libc::_exit(127) }
+            unsafe { libc::_exit(127) }
         }
         Err(errno) => Err(node("fork")(errno.into())),
     }
@@ -326,13 +327,7 @@ impl Child<'_> {
     /// Does what needs the rights of the agent.
     fn prepare(&self) -> nix::Result<()> {
         setsid()?;
-        // An agent that a shell has started with `&` ignores some, one under `nohup` another, and what starts a step the last.
-        for ignored in
-            [Signal::SIGINT, Signal::SIGQUIT, Signal::SIGHUP, Signal::SIGTERM, Signal::SIGPIPE, Signal::SIGXFSZ]
-        {
-            // SAFETY: no handler is installed, the default is.
-            unsafe { signal(ignored, SigHandler::SigDfl) }?;
-        }
+        ignore_no_signal();
         SigSet::empty().thread_set_mask()?;
         let Ends { input, output, errors, is_terminal, files: _ } = &self.ends;
         if *is_terminal {
@@ -385,6 +380,17 @@ impl Child<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// A signal that is ignored stays so across an exec, and a shell script can't even `trap` it. What starts an agent may leave any
+/// ignored. By the kernel's own call, since the C library refuses for the two that it keeps for itself, and ignores them in what it spawns.
+fn ignore_no_signal() {
+    /// The kernel's `sigaction` for the default, in any order of its fields.
+    const DEFAULT: [u64; 4] = [0; 4];
+    for number in 1..=libc::SIGRTMAX() {
+        // SAFETY: the kernel only reads the action, which runs no code of this program. It refuses SIGKILL and SIGSTOP.
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, number, DEFAULT.as_ptr(), 0usize, size_of::<u64>()) };
     }
 }
 

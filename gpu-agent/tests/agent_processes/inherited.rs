@@ -66,17 +66,21 @@ async fn a_job_writes_core_dumps_only_if_it_asks_for_them() {
     assert_eq!((first, then), ("0", most));
 }
 
-/// As an agent does that a shell has started with `&` or `nohup`.
+/// A shell's `&` and `nohup` leave some ignored, a supervisor may leave any. A script can't `trap` these.
 async fn a_job_hears_the_signals_that_its_agent_ignores() {
-    const KEYBOARD_AND_HANGUP: u64 = 0b111;
-    let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "deaf"]);
-    site.start(&leader.addr);
-    leader.grant("n1", lease(606), &["grep", "SigIgn", "/proc/self/status"]);
-    leader.exits(606).await;
-    let log = site.log(606, 0);
-    let ignored = log.trim().strip_prefix("SigIgn:").and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
-    assert_eq!(ignored.map(|mask| mask & KEYBOARD_AND_HANGUP), Some(0), "{log}");
+    const NONE: &str = "SigIgn:\t0000000000000000\n";
+    for (token, containment) in [(610, "root"), (620, "weak")] {
+        let leader = Leader::start().await;
+        let mut site = Site::with("n1", &["root", "deaf", containment]);
+        site.start(&leader.addr);
+        for (token, ranks) in [(token, 1), (token + 1, 1), (token + 2, 2)] {
+            let command = ["sh", "-c", "grep SigIgn /proc/self/status; exit 3"];
+            leader.grant("n1", proto::v1::DesiredLease { ranks, ..lease(token) }, &command);
+            let exits = leader.exits(token).await;
+            let first = exits.iter().find(|rank| rank.exit.is_some_and(|exit| exit.code == 3));
+            assert_eq!(first.map(|first| site.log(token, first.rank)).as_deref(), Some(NONE), "{token}: {exits:?}");
+        }
+    }
 }
 
 /// Its user may have no right to the file; and a lock on it would keep the next agent from starting.

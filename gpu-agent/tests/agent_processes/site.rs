@@ -13,7 +13,6 @@ use gpu_agent::shim::contain::may_kill_in;
 use gpu_agent::shim::groups::Own;
 use gpu_agent::shim::limits;
 use gpu_agent::shim::record::{self, Containment, Pid};
-use nix::sys::signal::{SigHandler, Signal};
 use proto::v1::{ReadLogRequest, agent_logs_client::AgentLogsClient};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
@@ -296,9 +295,10 @@ pub fn agent_main(args: &[String]) -> i32 {
             "awake" => options.awake = true,
             "exclusive" => options.exclusive = true,
             "deaf" => {
-                for ignored in [Signal::SIGHUP, Signal::SIGINT, Signal::SIGQUIT] {
-                    // SAFETY: no handler is installed.
-                    unsafe { nix::sys::signal::signal(ignored, SigHandler::SigIgn) }.unwrap();
+                // The program itself takes SIGCHLD back before it starts an agent.
+                for ignored in (1..=nix::libc::SIGRTMAX()).filter(|number| *number != nix::libc::SIGCHLD) {
+                    // SAFETY: no handler is installed. Some signals can't be ignored.
+                    unsafe { nix::libc::signal(ignored, nix::libc::SIG_IGN) };
                 }
             }
             // As `77<>FILE` of a shell: not closed when a program starts.
