@@ -249,7 +249,7 @@ impl Core {
     }
 
     /// Whether the present epoch allows work. A registration that is due delays only new attempts.
-    fn serves(&self) -> bool {
+    pub fn serves(&self) -> bool {
         match self.registration {
             Registration::Done => true,
             Registration::Due => self.epoch > 0 && !self.is_stale,

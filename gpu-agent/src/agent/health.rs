@@ -85,11 +85,19 @@ pub const DIR_CLOSED: &str = "DIR_CLOSED";
 /// Characters of a reason that the leader keeps.
 const REASON_CHARS: usize = 256;
 
+fn is_ours(reason: &str) -> bool {
+    OURS.iter().any(|word| reason.starts_with(word))
+}
+
+/// Whether it is one of [`of_machine`], which the next of these outdates.
+pub fn is_passing(fact: &v1::GpuHealthFact) -> bool {
+    !fact.end_lease && (fact.health == "OK" || is_ours(&fact.reason))
+}
+
 /// Facts that follow from the machine's state. `why` returns the reason for which a healthy GPU gets no new work.
 /// Running jobs go on.
 pub fn of_machine(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<String>) -> Vec<v1::GpuHealthFact> {
-    let is_ours = |gpu: &v1::GpuFacts| OURS.iter().any(|word| gpu.reason.starts_with(word));
-    let concerns = |(_, gpu): &(usize, &v1::GpuFacts)| gpu.health == "OK" || is_ours(gpu);
+    let concerns = |(_, gpu): &(usize, &v1::GpuFacts)| gpu.health == "OK" || is_ours(&gpu.reason);
     let fact = |(slot, gpu): (usize, &v1::GpuFacts)| {
         let reason: String = why(gpu).unwrap_or_default().chars().take(REASON_CHARS).collect();
         let health = match reason.as_str() {

@@ -26,6 +26,7 @@ pub mod fence;
 pub mod files;
 pub mod forker;
 pub mod health;
+mod health_reports;
 mod home;
 pub mod identity;
 pub mod input;

@@ -25,6 +25,7 @@ use super::core::{Action, Core, Event};
 use super::driver::Driver;
 use super::files::{Files, Lane};
 use super::forker::Forker;
+use super::health_reports::{HealthReports, Unfit};
 use super::home::Home;
 use super::identity::{Identity, Joined};
 use super::launcher::Order;
@@ -73,10 +74,8 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<Lef
                 agent.take_health();
                 None
             }
-            Some(facts) = agent.inbox.faults.recv() => {
-                // The report was not answered: repeat it at once with the present epoch.
-                agent.sick.extend(facts);
-                agent.fitness_told = None;
+            Some(is_heard) = agent.inbox.health.recv() => {
+                agent.health.ended(is_heard);
                 agent.report_health();
                 None
             }
@@ -99,7 +98,6 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<Lef
         if !agent.note(&event)? {
             continue;
         }
-        let registered = matches!(event, Event::Registered(_));
         let news_of = match event {
             Event::Rank { token, .. } | Event::Launched { token, .. } => Some(token),
             _ => None,
@@ -116,10 +114,8 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<Lef
                 return Ok(left);
             }
         }
-        if registered {
-            agent.report_health();
-        }
-        agent.report_fitness();
+        agent.follow_address();
+        agent.report_health();
     }
 }
 
@@ -131,8 +127,8 @@ struct Senders {
     refusals: mpsc::Sender<Error>,
     /// Errors of the launcher for which the agent must exit.
     failures: mpsc::UnboundedSender<Error>,
-    /// GPU faults whose report was not answered.
-    faults: mpsc::UnboundedSender<Vec<v1::GpuHealthFact>>,
+    /// Whether the leader has heard a report of health.
+    health: mpsc::UnboundedSender<bool>,
     /// Attempts that wait no longer for their machine.
     held_up: mpsc::UnboundedSender<HeldUp>,
 }
@@ -143,7 +139,7 @@ struct Inbox {
     sessions: mpsc::Receiver<(u64, Told)>,
     refusals: mpsc::Receiver<Error>,
     failures: mpsc::UnboundedReceiver<Error>,
-    faults: mpsc::UnboundedReceiver<Vec<v1::GpuHealthFact>>,
+    health: mpsc::UnboundedReceiver<bool>,
     held_up: mpsc::UnboundedReceiver<HeldUp>,
 }
 
@@ -152,17 +148,17 @@ fn channels() -> (Senders, Inbox) {
     let (sessions, all_sessions) = mpsc::channel(SESSION_MESSAGES);
     let (refusals, all_refusals) = mpsc::channel(1);
     let (failures, all_failures) = mpsc::unbounded_channel();
-    let (faults, all_faults) = mpsc::unbounded_channel();
+    let (health, all_health) = mpsc::unbounded_channel();
     let (held_up, all_held_up) = mpsc::unbounded_channel();
     let inbox = Inbox {
         events: all_events,
         sessions: all_sessions,
         refusals: all_refusals,
         failures: all_failures,
-        faults: all_faults,
+        health: all_health,
         held_up: all_held_up,
     };
-    (Senders { events, sessions, refusals, failures, faults, held_up }, inbox)
+    (Senders { events, sessions, refusals, failures, health, held_up }, inbox)
 }
 
 struct Agent {
@@ -201,13 +197,11 @@ struct Agent {
     turnover: Turnover,
     /// Runs the tasks that may wait for a file.
     lane: Lane,
-    /// GPU faults that are not reported yet.
-    sick: Vec<v1::GpuHealthFact>,
+    health: HealthReports,
     looks: Vec<JoinHandle<()>>,
     home: Home,
-    /// What was last reported on whether the machine takes work: the registration's epoch, and the reason if it does
-    /// not.
-    fitness_told: Option<(u64, Option<(&'static str, String)>)>,
+    /// As the log last had it.
+    unfit_logged: Unfit,
     namespaces: Namespaces,
     undying: Undying,
     clock: Clock,

@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use std::time::Duration;
 
 use proto::v1::{DesiredLease, GpuFacts, GpuHealthFact, JobBody};
 
@@ -14,6 +15,7 @@ use crate::tests;
 tests![
     a_job_is_not_to_blame_for_its_gpus_bad_memory,
     a_gpu_with_a_passing_trouble_comes_back_by_itself,
+    a_late_report_does_not_undo_a_newer_one,
     a_gpu_on_which_something_is_left_takes_no_job,
     a_check_that_fails_keeps_jobs_away_until_it_passes,
     an_agent_that_restarts_skips_no_check,
@@ -87,6 +89,24 @@ async fn a_gpu_with_a_passing_trouble_comes_back_by_itself() {
     told(&leader, 4, "OK").await;
     say(&site, r#"{"do":"slow","gpu":4,"by":"heat"}"#);
     assert!(told(&leader, 4, "DRAIN_WHEN_IDLE").await.reason.starts_with("SLOWED: heat"));
+}
+
+/// The leader keeps the last word that it hears, and the agent tells only changes.
+async fn a_late_report_does_not_undo_a_newer_one() {
+    let leader = Leader::start().await;
+    let (site, _) = machine(&leader, &[]).await;
+    leader.until("its first report", |state| (state.unfit == "OK").then_some(())).await;
+    for (gpu, is_turned_away) in [(4, false), (5, true)] {
+        leader.state().next_health = Some((Duration::from_millis(700), is_turned_away));
+        say(&site, &format!(r#"{{"do":"fabric","gpu":{gpu}}}"#));
+        leader.until("the report has come", |state| state.next_health.is_none().then_some(())).await;
+        say(&site, &format!(r#"{{"do":"reset","gpu":{gpu}}}"#));
+        told(&leader, gpu, "OK").await;
+        // Longer than the first report and its repetition take.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let last = leader.state().health.last().cloned().unwrap();
+        assert_eq!((last.slot, last.health.as_str()), (gpu, "OK"));
+    }
 }
 
 async fn a_gpu_on_which_something_is_left_takes_no_job() {

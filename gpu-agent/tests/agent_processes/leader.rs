@@ -25,6 +25,8 @@ pub struct State {
     pub health: Vec<v1::GpuHealthFact>,
     /// Why the machine takes no work, as last told.
     pub unfit: String,
+    /// The next report of health takes effect so much later; with `true` it is turned away then.
+    pub next_health: Option<(Duration, bool)>,
     pub heartbeats: u64,
     /// The newest heartbeat's.
     pub remark: String,
@@ -248,6 +250,11 @@ impl Agents for Leader {
         &self,
         request: Request<v1::ReportHealthRequest>,
     ) -> Result<Response<v1::ReportHealthReply>, Status> {
+        let (wait, is_turned_away) = self.state().next_health.take().unwrap_or_default();
+        tokio::time::sleep(wait).await;
+        if is_turned_away {
+            return Err(proto::error::refusal(proto::reason::EPOCH_STALE, "as after a registration"));
+        }
         let (request, mut state) = (request.into_inner(), self.state());
         state.health.extend(request.facts);
         state.unfit = request.unfit;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use proto::v1;
+use tonic::Code;
 
 use super::Agent;
 use crate::agent::caretaker::Disk;
@@ -10,6 +11,7 @@ use crate::agent::conditions::Conditions;
 use crate::agent::core::Event;
 use crate::agent::driver::Driver;
 use crate::agent::files::Files;
+use crate::agent::health_reports::Unfit;
 use crate::agent::launcher::Order;
 use crate::agent::neighbours::Neighbours;
 use crate::agent::session::with_advice;
@@ -106,26 +108,11 @@ impl Agent {
             self.core.excuse(&fact.gpu_uuid);
         }
         health::remember(&mut self.facts.gpus, &facts);
-        self.sick.extend(facts);
-    }
-
-    /// Reports whether the machine can take new work, when that or the epoch has changed: the leader can't know it
-    /// otherwise.
-    pub(super) fn report_fitness(&mut self) {
-        self.follow_address();
-        let unfit = self.unfit();
-        let now = (self.core.epoch(), unfit.clone());
-        if now.0 > 0 && self.fitness_told.as_ref() != Some(&now) {
-            self.fitness_told = Some(now);
-            if let Some((word, why)) = unfit {
-                tracing::error!(word, "this machine gets no new work: {why}");
-            }
-            self.tell_health(Vec::new());
-        }
+        self.health.add(facts);
     }
 
     /// Tells the cluster and later jobs that the machine has another address.
-    fn follow_address(&mut self) {
+    pub(super) fn follow_address(&mut self) {
         let Some(ip) = self.core.may_move().then(|| self.home.moved(&self.options)).flatten() else { return };
         let (host, port) =
             (ip.to_string(), self.facts.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()));
@@ -136,8 +123,7 @@ impl Agent {
         let _ = self.senders.events.send(Event::Moved);
     }
 
-    /// The reason why the machine can take no new work: a fixed word, and an explanation.
-    fn unfit(&mut self) -> Option<(&'static str, String)> {
+    fn unfit(&mut self) -> Unfit {
         if let Some(no_jobs) = &self.no_jobs {
             return Some((no_jobs.word, no_jobs.why.clone()));
         }
@@ -178,39 +164,40 @@ impl Agent {
         told.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
-    /// Reports GPU faults. Before the first registration it reports nothing, since the registration itself carries the
-    /// GPUs' state; it keeps the faults that end no lease, in case they came while the registration was under way.
+    /// Reports what has changed of the GPUs, and of whether the machine can take new work. Nothing goes out beside a registration: that
+    /// carries the GPUs' state from its own beginning, and could take effect after a newer report.
     pub(super) fn report_health(&mut self) {
-        if self.core.epoch() == 0 {
-            self.sick.retain(|fact| !fact.end_lease);
-            return;
-        }
-        if self.sick.is_empty() {
-            return;
-        }
-        let facts = std::mem::take(&mut self.sick);
-        self.tell_health(facts);
-    }
-
-    fn tell_health(&mut self, facts: Vec<v1::GpuHealthFact>) {
-        let unfit = self.unfit().map_or("OK".to_owned(), |(word, why)| format!("{word}: {why}"));
         let (node_id, epoch) = (self.core.node_id(), self.core.epoch());
-        let (client, back, troubles) = (self.client.clone(), self.senders.faults.clone(), self.troubles.clone());
+        if epoch == 0 {
+            return self.health.end_no_lease();
+        }
+        let unfit = self.unfit();
+        if unfit != self.unfit_logged {
+            unfit.iter().for_each(|(word, why)| tracing::error!(word, "this machine gets no new work: {why}"));
+            self.unfit_logged.clone_from(&unfit);
+        }
+        let Some(facts) = self.core.serves().then(|| self.health.next(epoch, &unfit)).flatten() else { return };
+        let unfit = unfit.map_or("OK".to_owned(), |(word, why)| format!("{word}: {why}"));
+        let (client, ended, troubles) = (self.client.clone(), self.senders.health.clone(), self.troubles.clone());
         tokio::spawn(async move {
-            let request = v1::ReportHealthRequest { node_id, epoch, facts: facts.clone(), unfit };
-            match client.report_health(request).await {
-                Ok(_) => {}
-                Err(proto::Error::Refused { reason, message, .. }) if reason != proto::reason::EPOCH_STALE.name => {
+            let is_heard = match client.report_health(v1::ReportHealthRequest { node_id, epoch, facts, unfit }).await {
+                Ok(_) => true,
+                // Other refusals pass, such as that of a leader whose disk is full.
+                Err(proto::Error::Refused {
+                    reason, message, code: Code::NotFound | Code::InvalidArgument, ..
+                }) => {
                     tracing::warn!(reason, message, "the state of GPUs was refused");
+                    true
                 }
                 Err(error) => {
                     if troubles.is_news(&format!("health: {error}")) {
                         tracing::warn!(error = with_advice(&error), "the state of GPUs was not reported");
                     }
                     tokio::time::sleep(HEALTH_RETRY).await;
-                    let _ = back.send(facts);
+                    false
                 }
-            }
+            };
+            let _ = ended.send(is_heard);
         });
     }
 }

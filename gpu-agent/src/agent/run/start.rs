@@ -31,6 +31,7 @@ use crate::agent::enforced::{Enforced, base_v2};
 use crate::agent::fence::{Fence, Found};
 use crate::agent::files::{Files, Lane};
 use crate::agent::forker::Forker;
+use crate::agent::health_reports::HealthReports;
 use crate::agent::home::{Home, host_name, host_of};
 use crate::agent::identity::{Identity, Joined, Membership, name_of};
 use crate::agent::input::{CLIENT_COMES, Inputs};
@@ -190,10 +191,10 @@ impl Agent {
             meter,
             turnover,
             lane,
-            sick: Vec::new(),
+            health: HealthReports::default(),
             looks: Vec::new(),
             home: Home::of(&options, &facts.host),
-            fitness_told: None,
+            unfit_logged: None,
             namespaces: Namespaces::default(),
             undying: Undying::default(),
             clock: Clock::default(),
