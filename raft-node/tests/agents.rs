@@ -450,13 +450,34 @@ async fn a_fault_is_that_of_the_gpu_that_it_names() {
         Agent::of(&running, MachineFacts { gpus: (0..3).map(gpu).collect(), links: Some(links), ..machine() }).await;
     let (node_id, epoch) = (agent.node.node_id, agent.node.epoch);
     let fact = v1::GpuHealthFact { slot: 0, gpu_uuid: uuid(1), health: "QUARANTINED".into(), ..Default::default() };
-    let report = agent.joining(v1::ReportHealthRequest { node_id, epoch, facts: vec![fact], ..Default::default() });
-    agent.client.report_health(report).await.expect("heard");
+    // A fact that is refused does not take those behind it along.
+    let facts = vec![v1::GpuHealthFact { slot: 9, gpu_uuid: uuid(9), ..fact.clone() }, fact];
+    let report = agent.joining(v1::ReportHealthRequest { node_id, epoch, facts, ..Default::default() });
+    let refused = agent.client.report_health(report).await.expect_err("there is no such GPU");
+    assert_eq!(Failure::from(refused).reason, reason::NOT_FOUND.name);
     let healths = || async {
         let gpus = nodes(&running).await.remove(0).gpus;
         gpus.into_iter().map(|gpu| gpu.health).collect::<Vec<_>>()
     };
     assert_eq!(healths().await, ["OK", "QUARANTINED", "OK"]);
+
+    // An agent that was restarted knows nothing of the fault, and tells of a trouble that passes. Another error only ends a job.
+    let of = |gpu, health: &str, xid, end_lease| v1::GpuHealthFact {
+        gpu_uuid: uuid(gpu),
+        health: health.into(),
+        xid,
+        end_lease,
+        ..Default::default()
+    };
+    for (facts, wanted) in [
+        (vec![of(1, "DRAIN_WHEN_IDLE", 0, false), of(2, "DIRTY", 0, false)], ["OK", "QUARANTINED", "DIRTY"]),
+        (vec![of(1, "OK", 0, false), of(2, "OK", 0, false)], ["OK", "QUARANTINED", "OK"]),
+        (vec![of(2, "DRAIN_WHEN_IDLE", 63, false), of(2, "OK", 94, true)], ["OK", "QUARANTINED", "DRAIN_WHEN_IDLE"]),
+    ] {
+        let report = agent.joining(v1::ReportHealthRequest { node_id, epoch, facts, ..Default::default() });
+        agent.client.report_health(report).await.expect("heard");
+        assert_eq!(healths().await, wanted);
+    }
 
     let mut cluster = ClusterClient::connect(format!("http://{}", running.api_addr)).await.expect("it listens");
     for (gpu, out_reason) in [(1, ""), (2, "odd results")] {

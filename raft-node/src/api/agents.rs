@@ -121,10 +121,15 @@ impl v1::agents_server::Agents for Api {
             self.commit(None, actor.clone(), command).await?;
         }
         let commands = requests::health_facts(&self.replica.state(), request.into_inner())?;
+        // The agent repeats no report that was refused, so a GPU that is not known must not hide the facts behind it.
+        let mut unknown = None;
         for command in commands {
-            self.commit(None, actor.clone(), command).await?;
+            match self.commit(None, actor.clone(), command).await {
+                Err(refusal) if refusal.code() == tonic::Code::NotFound => unknown = unknown.or(Some(refusal)),
+                done => drop(done?),
+            }
         }
-        Ok(Response::new(v1::ReportHealthReply {}))
+        unknown.map_or(Ok(Response::new(v1::ReportHealthReply {})), Err)
     }
 
     async fn fetch_bodies(

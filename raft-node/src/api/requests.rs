@@ -8,7 +8,7 @@ use proto::v1;
 use statemachine::apply::{NODE_NAME_BYTES, NUMA_DOMAINS};
 use statemachine::command::*;
 use statemachine::fit::{MAX_GPUS, is_unfit};
-use statemachine::record::{Class, Consumption, Devices, Exit, GpuUse, Linked, Nic, NodeAdmin};
+use statemachine::record::{Class, Consumption, Devices, Exit, Gpu, GpuUse, Linked, Nic, NodeAdmin};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
 
@@ -381,22 +381,36 @@ fn slot_of(state: &State, node: NodeId, fact: &v1::GpuHealthFact) -> u32 {
 pub fn health_facts(state: &State, request: v1::ReportHealthRequest) -> Result<Vec<Command>, Status> {
     let mut fields = Fields::default();
     let (node, epoch) = (NodeId(request.node_id), request.epoch);
-    let commands = request
+    let changes = request
         .facts
         .into_iter()
-        .map(|fact| {
-            Command::GpuHealth(GpuHealthChange {
-                node,
-                epoch,
-                slot: fields.narrow("facts.slot", slot_of(state, node, &fact), 127),
-                health: health(&fact.health, &mut fields),
-                xid: fields.narrow("facts.xid", fact.xid, 65_535),
-                reason: fact.reason.chars().take(256).collect(),
-                end_lease: fact.end_lease,
-            })
+        .map(|fact| GpuHealthChange {
+            node,
+            epoch,
+            slot: fields.narrow("facts.slot", slot_of(state, node, &fact), 127),
+            health: health(&fact.health, &mut fields),
+            xid: fields.narrow("facts.xid", fact.xid, 65_535),
+            reason: fact.reason.chars().take(256).collect(),
+            end_lease: fact.end_lease,
         })
         .collect();
-    fields.done(commands)
+    fields.done(keep_faults(state, node, changes).map(Command::GpuHealth).collect())
+}
+
+/// No word of an agent ends a fault of a GPU. One that was restarted does not know of it, and would call the GPU sound once a passing
+/// trouble is over.
+fn keep_faults(state: &State, node: NodeId, changes: Vec<GpuHealthChange>) -> impl Iterator<Item = GpuHealthChange> {
+    let mut gpus = state.nodes.get(&node).map(|node| node.value.gpus.clone()).unwrap_or_default();
+    changes.into_iter().filter_map(move |change| {
+        let Some(gpu) = gpus.get_mut(usize::from(change.slot)) else { return Some(change) };
+        let told = Gpu { health: change.health, xid: change.xid, reason: change.reason.clone(), ..*gpu };
+        if !gpu.is_faulty() || told.is_faulty() || !told.is_present() {
+            *gpu = told;
+            return Some(change);
+        }
+        let (health, xid, reason) = (gpu.health, gpu.xid, gpu.reason.clone());
+        change.end_lease.then_some(GpuHealthChange { health, xid, reason, ..change })
+    })
 }
 
 #[cfg(test)]
