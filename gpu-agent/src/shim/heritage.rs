@@ -2,6 +2,7 @@
 
 use nix::libc;
 use nix::sched::{CpuSet, sched_getaffinity};
+use nix::sys::prctl::get_timerslack;
 use nix::unistd::Pid;
 use rustix::process::{Resource, Rlimit, getrlimit};
 
@@ -25,7 +26,7 @@ const LIMITS: [Resource; 16] = [
     Resource::Sigpending,
     Resource::Stack,
 ];
-const FILES: [&str; 2] = ["/proc/self/oom_score_adj", "/proc/self/cgroup"];
+const FILES: [&str; 3] = ["/proc/self/oom_score_adj", "/proc/self/cgroup", "/proc/self/coredump_filter"];
 /// `IOPRIO_WHO_PROCESS`.
 const OF_PROCESS: libc::c_int = 1;
 
@@ -37,6 +38,7 @@ pub(super) struct Heritage {
     scheduling: [u64; 6],
     disk_priority: libc::c_long,
     cpus: Option<CpuSet>,
+    timer_slack: Option<libc::c_int>,
     files: [Option<String>; FILES.len()],
 }
 
@@ -53,6 +55,7 @@ impl Heritage {
             scheduling,
             disk_priority,
             cpus: sched_getaffinity(Pid::from_raw(0)).ok(),
+            timer_slack: get_timerslack().ok(),
             files: FILES.map(|file| kernel_text::read(file).ok()),
         }
     }
