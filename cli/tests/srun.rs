@@ -86,6 +86,9 @@ fn streams_stay_apart(site: &Site) {
     );
     ran.says(&["task 1: Exited with exit code 3"]);
     assert_eq!(site.recorded(&job, "State,ExitCode,NNodes"), "FAILED|3:0|2");
+    let unstarted = site.cluster.ares(&["submit", "--", "no-such-command"]).ok().out.trim_end().to_owned();
+    site.cluster.until_state(&unstarted, "FAILED");
+    assert_eq!(site.recorded(&unstarted, "State,ExitCode"), "FAILED|1:0");
 
     site.script("input", "");
     for (options, wanted) in [("-l", &["0: #!/bin/sh"][..]), ("-liall", &["0: #!/bin/sh", "1: #!/bin/sh"])] {

@@ -374,6 +374,8 @@ impl Seen {
             (State::OutOfMemory, _) => "0:125".to_owned(),
             (State::Failed | State::NodeFail, Some(exit)) if exit.signal > 0 => format!("0:{}", exit.signal),
             (State::Failed | State::NodeFail, Some(exit)) => format!("{}:0", exit.code),
+            // It could not start. Programs take 0:0 for success.
+            (State::Failed, None) => "1:0".to_owned(),
             _ => "0:0".to_owned(),
         }
     }
