@@ -284,7 +284,7 @@ pub const CODES: &[(&str, &str, &str)] = &[
     (
         "ARRAY_LIMIT",
         "as many tasks of the array have started and not ended as its %LIMIT allows",
-        "wait, or submit it with a higher limit",
+        "wait, or raise the limit: ares update JOB --array-limit N",
     ),
     (
         "ELSEWHERE",

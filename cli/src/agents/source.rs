@@ -62,8 +62,8 @@ pub async fn readable(client: &Client, job_id: u64) -> Result<v1::Job, Error> {
 pub fn check_rank(job: &v1::Job, rank: u32) -> Result<(), Failure> {
     if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
         let first = array.ranges.first().map(|range| range.first).unwrap_or_default();
-        return Err(Failure::new(NOT_FOUND, format!("job {} is an array: each of its tasks has an output", job.id))
-            .advise(format!("ares logs {}_{first} prints that of task {first}", job.id)));
+        return Err(Failure::new(NOT_FOUND, format!("job {} is an array, which has no process of its own", job.id))
+            .advise(format!("name one of its tasks, such as {}_{first}", job.id)));
     }
     let ranks = ranks(job);
     if rank < ranks {

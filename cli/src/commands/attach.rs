@@ -33,7 +33,7 @@ pub struct Args {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let Args { job, step, rank } = args;
-    terminal::demand()?;
+    terminal::demand().map_err(|refusal| refusal.advise("ares logs -f JOB prints what a job writes"))?;
     let follower = Follower::new(&client(&global)?, &global);
     runtime()?.block_on(async {
         let job_id = job.resolve(&follower.client).await?;

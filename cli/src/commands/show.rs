@@ -67,6 +67,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             }
             more.extend(silence::lines(&client, &job).await);
             more.extend(elsewhere::doubt(&client, &job).await.map(|told| ("Partner", told)));
+            more.extend(again::first_unstarted(&client, &job).await.map(|told| ("Not run", told)));
             more.extend(again::later(&client, &job).await.map(|later| ("Again as", later)));
             let tasks = again::lines(&client, &job).await;
             let has_tasks = !tasks.is_empty();

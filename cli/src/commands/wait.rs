@@ -9,7 +9,7 @@ use proto::{Client, json, v1};
 
 use crate::Global;
 use crate::array::{all_indexes, label};
-use crate::connect::calls::{read_mode, tasks_that_ended};
+use crate::connect::calls::tasks_that_ended;
 use crate::connect::follow::{Follower, seen_until_ended};
 use crate::connect::{client, runtime};
 use crate::exit::{self, Failure, Outcome, TIMED_OUT, sentence};
@@ -119,8 +119,8 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
             return None;
         }
         let tasks = tasks_that_ended(client, job.id, &FAILED).await.ok()?;
-        if let Some(told) = unstarted(client, job.id, tasks.first()?.first).await {
-            return Some(told);
+        if let Some(told) = again::unstarted(client, job.id, tasks.first()?.first).await {
+            return Some(format!("The first task that failed is {told}."));
         }
         let which = if tasks.len() > NAMED { "the first failed tasks" } else { "failed tasks" };
         let tasks = all_indexes(&tasks[..tasks.len().min(NAMED)]);
@@ -134,14 +134,6 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
     // Another rank than the first is named with the job's end.
     (has_failed && could_not_start(job.attempts.last()?).is_none() && failed_rank(job).is_none())
         .then(|| format!("ares logs -n 20 {} shows how its output ends{}.", label(job), caveat(job)))
-}
-
-/// Why this task failed, if it could not start: then it has no output.
-async fn unstarted(client: &Client, array: u64, index: u32) -> Option<String> {
-    let task = JobRef::of(array).task(index);
-    let request = v1::GetJobRequest { job_id: task.resolve(client).await.ok()?, read: read_mode(false) };
-    let why = could_not_start(client.get_job(request).await.ok()?.attempts.last()?)?;
-    Some(format!("The first task that failed is {task}: {why}."))
 }
 
 async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Format) -> Outcome {

@@ -65,13 +65,14 @@ fn ended(job: &v1::Job) -> Vec<String> {
     lines.extend(more.iter().map(|more| row("", more)));
     lines.extend(more_time(job).map(|told| row("", &told)));
     let has_output = job.array.is_none() && job.attempts.last().is_some_and(|last| could_not_start(last).is_none());
-    let (name, id) = (label(job), job.id);
+    let name = label(job);
     let logs = failed_rank(job).map_or(format!("ares logs {name}"), |rank| format!("ares logs {name} -r {rank}"));
     let parent = job.result.as_ref().filter(|result| result.cause == "PARENT").map(|result| result.parent_id);
     lines.push(match (has_output, parent) {
         (_, Some(parent)) => row("More", &format!("ares why {parent} tells how that job ended")),
         (true, None) => row("Output", &format!("{logs} prints it, {logs} --lines 20 its end{}", caveat(job))),
-        (false, None) => row("More", &format!("ares show {id} has its attempts")),
+        (false, None) if job.attempts.is_empty() => row("More", &format!("ares show {name} has all about it")),
+        (false, None) => row("More", &format!("ares show {name} has its attempts")),
     });
     lines
 }

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use proto::v1::IndexRange;
 use proto::{Client, v1};
 
+use super::attempts::could_not_start;
 use super::memory;
 use crate::array::{RANGES, all_indexes, indexes, join, without};
-use crate::connect::calls::tasks_that_ended;
-use crate::selectors::{PAGE, each_page};
+use crate::connect::calls::{read_mode, tasks_that_ended};
+use crate::selectors::{JobRef, PAGE, each_page};
 use crate::values::spelled_mib;
 
 /// How tasks ended that did not succeed. Users cancel what they don't want, so those tasks have a command of their own.
@@ -65,6 +66,21 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(Ended, String)> {
         lines.push((Ended::Cancelled, line(&tasks, &format!("--cancelled {}", job.id))));
     }
     lines
+}
+
+/// `17_3: attempt 1 could not start ...`, if that is how this task failed: then it has no output.
+pub async fn unstarted(client: &Client, array: u64, index: u32) -> Option<String> {
+    let task = JobRef::of(array).task(index);
+    let request = v1::GetJobRequest { job_id: task.resolve(client).await.ok()?, read: read_mode(false) };
+    let why = could_not_start(client.get_job(request).await.ok()?.attempts.last()?)?;
+    Some(format!("{task}: {why}"))
+}
+
+/// The same of the first task of an array that failed.
+pub async fn first_unstarted(client: &Client, job: &v1::Job) -> Option<String> {
+    job.array.filter(|tasks| tasks.failed > 0)?;
+    let failed = tasks_that_ended(client, job.id, &["FAILED"]).await.ok()?;
+    unstarted(client, job.id, failed.first()?.first).await
 }
 
 /// `218 (SUCCEEDED), 240 (RUNNING)`: the jobs that run an array's tasks again, as far as a short search finds them.

@@ -86,11 +86,18 @@ pub fn why_ended(job: &v1::Job, result: &v1::Result) -> Option<String> {
         "DEADLINE" => Some("it could not keep its deadline any more".to_owned()),
         "PARENT" => {
             let after = job.spec.iter().flat_map(|spec| &spec.after).find(|after| after.job_id == result.parent_id);
-            let wish = after.map_or_else(|| "it".to_owned(), |after| format!("--after {}", after.kind));
+            let kind = after.map(|after| after.kind.as_str()).or(is_skipped_alone(job).then_some("aftercorr"));
+            let wish = kind.map_or_else(|| "it".to_owned(), |kind| format!("--after {kind}"));
             Some(format!("job {} did not end as {wish} needs", result.parent_id))
         }
         _ => None,
     }
+}
+
+/// Whether it is a task that was skipped for the one with its index in another array. It does not keep its array's `--after`.
+pub fn is_skipped_alone(job: &v1::Job) -> bool {
+    let has_no_parents = job.spec.as_ref().is_some_and(|spec| spec.after.is_empty());
+    job.array_job_id != 0 && has_no_parents && job.result.as_ref().is_some_and(|result| result.cause == "PARENT")
 }
 
 /// Which user cancelled a job that did not run then. Of one that ran, the last attempt tells it.

@@ -2,6 +2,7 @@
 
 use proto::v1;
 
+use super::end::is_skipped_alone;
 use super::memory;
 use crate::array::all_indexes;
 use crate::job::container::typed;
@@ -218,6 +219,9 @@ pub fn without(job: &v1::Job) -> Option<String> {
 
 /// The jobs that the job waited for: the line lacks them.
 pub fn parents(job: &v1::Job) -> Option<String> {
+    if is_skipped_alone(job) {
+        return Some("--after aftercorr, which its array had: the new one waits for nothing".to_owned());
+    }
     let after = &job.spec.as_ref()?.after;
     let typed: Vec<String> = after.iter().map(crate::words::parent).collect();
     (!typed.is_empty())
