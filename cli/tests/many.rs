@@ -200,11 +200,12 @@ fn waited_for(cluster: &Cluster) {
     let first = format!("The first task that failed is {array}_3: ");
     cluster.ares(&["wait", &array]).says(&[&first, "\"no-such-command\" not found"]);
     cluster.ares(&["show", &array]).ok().shows(&[&format!("Not run    {array}_3: "), "\"no-such-command\" not found"]);
+    cluster.ares(&["why", &array]).ok().shows(&[&format!("Not run    {array}_3: ")]);
     cluster.ares(&["exec", &array, "--", "true"]).refused(3, &[&format!("Name one of its tasks, such as {array}_3")]);
 
     let behind = ["submit", "--array", "3-5", "--after", &format!("aftercorr:{array}"), "--", "true"];
     let behind = cluster.ares(&behind).ok().out.trim_end().to_owned();
-    cluster.ares(&["wait", &behind]);
+    cluster.ares(&["wait", &behind]).says(&[&format!("tasks 3-5: ares resubmit --failed {array} {behind}\n")]);
     let skipped = ["did not end as --after aftercorr needs", "the new one waits for nothing"];
     cluster.ares(&["show", &format!("{behind}_4")]).ok().shows(&skipped);
 }

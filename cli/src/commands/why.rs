@@ -15,7 +15,7 @@ use crate::texts::attempts::could_not_start;
 use crate::texts::end::{ending, failed_rank, more_time};
 use crate::texts::sinks::caveat;
 use crate::texts::why::{lines, row};
-use crate::texts::{draining, elsewhere, enforced, silence};
+use crate::texts::{again, draining, elsewhere, enforced, silence};
 
 /// Shown below the command's help; the arguments are those of `ares show`.
 pub const AFTER_HELP: &str = "\
@@ -39,6 +39,7 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
                 job.lent.iter().map(|lent| row("Lent", &format!("to {}, as its job {}", lent.cluster, lent.job_id))),
             );
             more.extend(elsewhere::doubt(&client, &job).await.map(|told| row("Partner", &told)));
+            more.extend(again::first_unstarted(&client, &job).await.map(|told| row("Not run", &format!("{told}."))));
             more.extend(ended(&job));
         }
         Ok::<_, Failure>((why, asked.starts, more))

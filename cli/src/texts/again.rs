@@ -1,6 +1,6 @@
 //! The tasks of an array that did not succeed, and the commands that run them again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::IndexRange;
 use proto::{Client, v1};
@@ -58,7 +58,8 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(Ended, String)> {
     {
         let more_mib = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).map_or(0, memory::next_mib);
         let short = if more_mib > 0 { short_of_memory(client, job, progress.failed).await } else { Vec::new() };
-        lines.extend(of_failed(job.id, &tasks, &short, more_mib));
+        let parents = if progress.skipped > 0 { failed_parents(client, job).await } else { Vec::new() };
+        lines.extend(of_failed((job.id, &parents), &tasks, &short, more_mib));
     }
     if progress.cancelled > 0
         && let Ok(tasks) = tasks_that_ended(client, job.id, Ended::Cancelled.outcomes()).await
@@ -66,6 +67,32 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(Ended, String)> {
         lines.push((Ended::Cancelled, line(&tasks, &format!("--cancelled {}", job.id))));
     }
     lines
+}
+
+/// The jobs for whose failure tasks of this array were skipped, and those before them. Without them the tasks would start at once.
+async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
+    /// Most requests.
+    const LOOKS: usize = 64;
+    let needed = |job: &v1::Job| -> Vec<u64> {
+        let after = job.spec.iter().flat_map(|spec| &spec.after);
+        after
+            .filter(|after| ["afterok", "aftercorr"].contains(&after.kind.as_str()))
+            .map(|after| after.job_id)
+            .collect()
+    };
+    let (mut open, mut found) = (needed(array), BTreeSet::new());
+    for _ in 0..LOOKS {
+        let Some(job_id) = open.pop() else { break };
+        let Ok(parent) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { continue };
+        let has_failed = match parent.array {
+            Some(tasks) => tasks.failed + tasks.timed_out + tasks.skipped > 0,
+            None => Ended::Failed.outcomes().contains(&parent.state.as_str()),
+        };
+        if has_failed && found.insert(job_id) {
+            open.extend(needed(&parent));
+        }
+    }
+    found.into_iter().collect()
 }
 
 /// `17_3: attempt 1 could not start ...`, if that is how this task failed: then it has no output.
@@ -142,15 +169,21 @@ async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<I
 }
 
 /// `short`: those of them that need more memory, and so get `more_mib`.
-fn of_failed(array: u64, failed: &[IndexRange], short: &[IndexRange], more_mib: u64) -> Vec<(Ended, String)> {
+fn of_failed(
+    (array, parents): (u64, &[u64]),
+    failed: &[IndexRange],
+    short: &[IndexRange],
+    more_mib: u64,
+) -> Vec<(Ended, String)> {
+    let all: String = parents.iter().chain([&array]).map(|id| format!(" {id}")).collect();
     let others: Vec<IndexRange> = failed.iter().flat_map(|range| without(*range, short)).collect();
     if short.is_empty() {
-        return vec![(Ended::Failed, line(failed, &format!("--failed {array}")))];
+        return vec![(Ended::Failed, line(failed, &format!("--failed{all}")))];
     }
     let more = format!("--mem {}", spelled_mib(more_mib));
     // A long list of indexes is not for people: then the others get more memory, too.
     if others.is_empty() || others.len().max(short.len()) > RANGES {
-        return vec![(Ended::Short, line(failed, &format!("--failed {array} {more}")))];
+        return vec![(Ended::Short, line(failed, &format!("--failed{all} {more}")))];
     }
     let named = |tasks: &[IndexRange]| format!("{array}_{}", all_indexes(tasks));
     vec![
@@ -175,7 +208,7 @@ mod tests {
 
     #[test]
     fn tasks_are_run_again_by_one_command() {
-        let failed = of_failed(17, &[range(1, 1), range(4, 5)], &[], 0);
+        let failed = of_failed((17, &[]), &[range(1, 1), range(4, 5)], &[], 0);
         assert_eq!(failed, [(Ended::Failed, "tasks 1,4-5: ares resubmit --failed 17".to_owned())]);
         assert_eq!(line(&[range(3, 3)], "--cancelled 17"), "task 3: ares resubmit --cancelled 17");
     }
@@ -187,11 +220,11 @@ mod tests {
             (Ended::Failed, "tasks 1,4,6: ares resubmit 17_1,4,6".to_owned()),
             (Ended::Short, "task 5: ares resubmit 17_5 --mem 2GiB".to_owned()),
         ];
-        assert_eq!(of_failed(17, &failed, &[range(5, 5)], 2_048), apart);
+        assert_eq!(of_failed((17, &[]), &failed, &[range(5, 5)], 2_048), apart);
         let all = "tasks 1,4-6: ares resubmit --failed 17 --mem 2GiB".to_owned();
-        assert_eq!(of_failed(17, &failed, &failed, 2_048), [(Ended::Short, all)]);
+        assert_eq!(of_failed((17, &[]), &failed, &failed, 2_048), [(Ended::Short, all)]);
         let odd: Vec<IndexRange> = (0..100).map(|nth| range(2 * nth, 2 * nth)).collect();
         let all = "tasks 0-199: ares resubmit --failed 17 --mem 2GiB".to_owned();
-        assert_eq!(of_failed(17, &[range(0, 199)], &odd, 2_048), [(Ended::Short, all)]);
+        assert_eq!(of_failed((17, &[]), &[range(0, 199)], &odd, 2_048), [(Ended::Short, all)]);
     }
 }
