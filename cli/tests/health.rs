@@ -90,6 +90,47 @@ fn an_operator_takes_one_gpu_out_and_puts_it_back() {
     cluster.ares(&["gpu", "release", "gpus:9"]).refused(3, &["there is no GPU \"gpus:9\""]);
 }
 
+/// Two GPUs have a fault and one is taken out by an operator, while each has left the fabric.
+#[test]
+fn a_gpu_that_is_released_shows_the_trouble_that_it_still_has() {
+    let cluster = Cluster::with_machines();
+    let health = |cluster: &Cluster| cluster.ares(&["node", "health"]).out;
+    cluster.ares(&["gpu", "quarantine", "gpus:2", "--reason", "odd results"]).ok();
+    for gpu in [0, 1] {
+        say(&cluster, &format!(r#"{{"do":"xid","gpu":{gpu},"code":48}}"#));
+        // A milder error does not take its place.
+        say(&cluster, &format!(r#"{{"do":"xid","gpu":{gpu},"code":94}}"#));
+    }
+    (0..4).for_each(|gpu| say(&cluster, &format!(r#"{{"do":"fabric","gpu":{gpu}}}"#)));
+    cluster.until("the trouble of the fourth is known", |cluster| health(cluster).contains("NO_FABRIC"));
+    assert_eq!(["NO_FABRIC", "XID 48"].map(|word| health(&cluster).matches(word).count()), [1, 2]);
+
+    let job = cluster.submit(&["--nodes", "1", "--gpus-per-node", "5"], "true");
+    for gpu in ["gpus:0", "gpus:2"] {
+        cluster.ares(&["gpu", "release", gpu]).ok().says(&["still gets no job: DRAIN_WHEN_IDLE: NO_FABRIC"]);
+    }
+    cluster.ares(&["node", "resume", "gpus", "--gpus"]).ok().says(&["4 of its 8 GPUs stay out of service"]);
+    assert_eq!(cluster.json(&["show", &job])["attempt"], 0, "it never had a fifth GPU");
+    (0..4).for_each(|gpu| say(&cluster, &format!(r#"{{"do":"reset","gpu":{gpu}}}"#)));
+    cluster.until("all are back", |cluster| cluster.ares(&["nodes", "gpus"]).out.contains("8/8"));
+    cluster.ares(&["wait", &job]).ok();
+}
+
+#[test]
+fn a_fault_that_no_leader_has_heard_of_outlives_its_agent() {
+    let mut cluster = Cluster::with_machines();
+    let replicas = 0..cluster.servers.len();
+    replicas.clone().for_each(|at| cluster.kill_replica(at));
+    say(&cluster, r#"{"do":"xid","gpu":1,"code":48}"#);
+    let kept = cluster.path("gpus").join("unheard-faults");
+    cluster.until("the agent has noted it", |_| kept.exists());
+    cluster.kill_agent("gpus");
+    replicas.for_each(|at| cluster.restart_replica(at));
+    cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
+    cluster.until("the fault is known", |cluster| cluster.ares(&["node", "health"]).out.contains("XID 48"));
+    cluster.until("it is kept no longer", |_| !kept.exists());
+}
+
 #[test]
 fn a_machine_whose_check_fails_sends_its_jobs_elsewhere() {
     let mut cluster = Cluster::start();
@@ -115,6 +156,10 @@ fn a_machine_whose_check_fails_sends_its_jobs_elsewhere() {
     let nodes = [attempts.first(), attempts.last()].map(|attempt| attempt.map(|attempt| attempt["nodes"][0].clone()));
     assert_eq!(nodes, [Some("a".into()), Some("b".into())], "{shown}");
     assert_eq!(shown["retries_used"], 0, "{shown}");
+
+    cluster.ares(&["node", "drain", "a"]).ok();
+    cluster.ares(&["node", "resume", "a"]).ok().says(&["It can take no work yet", why]);
+    assert!(is("OUT", why, &cluster));
 
     write_check(&check, "exit 0");
     cluster.until("it comes back by itself", |cluster| is("READY", "", cluster));

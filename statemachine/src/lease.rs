@@ -59,7 +59,7 @@ impl Ruling {
     }
 }
 
-pub(crate) fn clip(text: &str) -> String {
+pub fn clip(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES)].to_owned()
 }
 

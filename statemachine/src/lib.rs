@@ -61,5 +61,6 @@ pub use check::Violation;
 pub use command::{Cmd, Code, Command, Entry, Outcome, Rejection, Reply};
 pub use event::{Change, Compacted, Event};
 pub use id::*;
+pub use lease::clip;
 pub use record::spec;
 pub use state::State;

@@ -213,6 +213,9 @@ fn still_out(node: &v1::Node) -> Option<String> {
             "Its agent is silent: nothing starts there until it is heard again. Look at the agent's log.".to_owned(),
         );
     }
+    if node.state == "OUT" {
+        return Some(format!("It can take no work yet: {}.", node.reason));
+    }
     let (sick, count) = (sickness(node), node.gpus.iter().filter(|gpu| gpu.health != "OK").count());
     let all = if count == node.gpus.len() { "no job that needs a GPU starts there" } else { "jobs get the others" };
     (count > 0).then(|| {

@@ -94,27 +94,46 @@ pub fn is_passing(fact: &v1::GpuHealthFact) -> bool {
     !fact.end_lease && (fact.health == "OK" || is_ours(&fact.reason))
 }
 
+/// The word on a GPU by its trouble alone. `why`: the reason for which it gets no new work, if it has no fault.
+fn by_trouble((slot, gpu): (usize, &v1::GpuFacts), why: Option<String>) -> v1::GpuHealthFact {
+    let reason: String = why.unwrap_or_default().chars().take(REASON_CHARS).collect();
+    let health = match reason.as_str() {
+        "" => "OK",
+        why if why.starts_with(DIRTY) => "DIRTY",
+        _ => "DRAIN_WHEN_IDLE",
+    };
+    v1::GpuHealthFact {
+        slot: slot as u32,
+        gpu_uuid: gpu.uuid.clone(),
+        health: health.into(),
+        reason,
+        ..Default::default()
+    }
+}
+
+fn has_fault(gpu: &v1::GpuFacts) -> bool {
+    gpu.health != "OK" && !is_ours(&gpu.reason)
+}
+
 /// Facts that follow from the machine's state. `why` returns the reason for which a healthy GPU gets no new work.
 /// Running jobs go on.
 pub fn of_machine(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<String>) -> Vec<v1::GpuHealthFact> {
-    let concerns = |(_, gpu): &(usize, &v1::GpuFacts)| gpu.health == "OK" || is_ours(&gpu.reason);
-    let fact = |(slot, gpu): (usize, &v1::GpuFacts)| {
-        let reason: String = why(gpu).unwrap_or_default().chars().take(REASON_CHARS).collect();
-        let health = match reason.as_str() {
-            "" => "OK",
-            why if why.starts_with(DIRTY) => "DIRTY",
-            _ => "DRAIN_WHEN_IDLE",
-        };
-        let is_news = health != gpu.health || reason != gpu.reason;
-        is_news.then(|| v1::GpuHealthFact {
-            slot: slot as u32,
-            gpu_uuid: gpu.uuid.clone(),
-            health: health.into(),
-            reason,
-            ..Default::default()
-        })
+    let news = |(slot, gpu): (usize, &v1::GpuFacts)| {
+        Some(by_trouble((slot, gpu), why(gpu))).filter(|fact| fact.health != gpu.health || fact.reason != gpu.reason)
     };
-    gpus.iter().enumerate().filter(concerns).filter_map(fact).collect()
+    gpus.iter().enumerate().filter(|(_, gpu)| !has_fault(gpu)).filter_map(news).collect()
+}
+
+/// All such reasons that there are now, new or not. Those beside a fault count once an operator has ended it.
+pub fn troubles(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<String>) -> Vec<v1::GpuHealthFact> {
+    gpus.iter().enumerate().filter_map(|(slot, gpu)| Some(by_trouble((slot, gpu), Some(why(gpu)?)))).collect()
+}
+
+/// Drops the faults of these GPUs from the machine's record, since an operator has ended them.
+pub fn forget(gpus: &mut [v1::GpuFacts], is_ended: impl Fn(&String) -> bool) {
+    for gpu in gpus.iter_mut().filter(|gpu| has_fault(gpu) && is_ended(&gpu.uuid)) {
+        (gpu.health, gpu.reason) = ("OK".to_owned(), String::new());
+    }
 }
 
 /// Updates the machine's record: a later registration must not report a sick GPU as healthy.

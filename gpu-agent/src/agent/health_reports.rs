@@ -1,19 +1,34 @@
-//! What the leader has not heard yet of a machine's health. It keeps the last word that it hears, and an agent tells only changes. So
-//! one report is under way at a time, and the facts of one that failed go before newer ones. Pure.
+//! What the leader has not heard yet of a machine's health. It keeps the last word that it hears. So one report is under way at a time,
+//! and the facts of one that failed go before newer ones. Pure.
 
 use proto::v1::GpuHealthFact;
 
 use super::health::is_passing;
 
+/// How often troubles are told again, in ms: a new leader needs them for what an operator brings back into service.
+const AGAIN_MS: u64 = 5_000;
+
 /// Why a machine can take no new work: a fixed word, and an explanation. `None` = it can.
 pub type Unfit = Option<(&'static str, String)>;
 
+/// What holds now, and passes by itself.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Passing {
+    pub unfit: Unfit,
+    /// Of GPUs.
+    pub troubles: Vec<GpuHealthFact>,
+}
+
 #[derive(Default)]
 pub struct HealthReports {
+    pub passing: Passing,
     waiting: Vec<GpuHealthFact>,
     under_way: Option<Vec<GpuHealthFact>>,
-    /// The epoch and the machine's state of the last report, unless that failed.
-    told: Option<(u64, Unfit)>,
+    /// The epoch of the last report and what held then, unless it failed.
+    told: Option<(u64, Passing)>,
+    /// When it is repeated, in ms of CLOCK_BOOTTIME.
+    again: Option<u64>,
+    had_trouble: bool,
 }
 
 impl HealthReports {
@@ -27,18 +42,23 @@ impl HealthReports {
         }
     }
 
-    /// Drops the facts that end a lease: what an agent finds when it starts is older than the jobs that run.
-    pub fn end_no_lease(&mut self) {
-        self.waiting.retain(|fact| !fact.end_lease);
+    /// The faults that no leader is known to have heard of.
+    pub fn unheard(&self) -> impl Iterator<Item = &GpuHealthFact> {
+        self.under_way.iter().flatten().chain(&self.waiting).filter(|fact| !is_passing(fact))
     }
 
-    /// The facts of a report that is to be sent now, with this state of the machine; `None` = none is.
-    pub fn next(&mut self, epoch: u64, unfit: &Unfit) -> Option<Vec<GpuHealthFact>> {
-        let is_told = self.told.as_ref().is_some_and(|told| told.0 == epoch && told.1 == *unfit);
-        if self.under_way.is_some() || is_told && self.waiting.is_empty() {
+    /// The facts of a report that is to be sent now, with what is [passing](Self::passing); `None` = none is.
+    pub fn next(&mut self, epoch: u64, now: u64) -> Option<Vec<GpuHealthFact>> {
+        let is_told = self.told.as_ref().is_some_and(|told| told.0 == epoch && told.1 == self.passing);
+        let is_due = !is_told || !self.waiting.is_empty() || self.again.is_some_and(|at| now >= at);
+        if self.under_way.is_some() || !is_due {
             return None;
         }
-        self.told = Some((epoch, unfit.clone()));
+        // The end of a trouble is told twice: a call that was given up, or an operator's word, may have entered it once more.
+        let has_trouble = self.passing != Passing::default();
+        let had_trouble = std::mem::replace(&mut self.had_trouble, has_trouble);
+        self.again = (has_trouble || had_trouble).then_some(now + AGAIN_MS);
+        self.told = Some((epoch, self.passing.clone()));
         Some(self.under_way.insert(std::mem::take(&mut self.waiting)).clone())
     }
 
@@ -107,6 +127,20 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_trouble_is_repeated_while_it_lasts_and_its_end_once() {
+        let mut reports = HealthReports::default();
+        let mut told_at = Vec::new();
+        for second in 0..60 {
+            reports.passing.troubles = (10..22).contains(&second).then(GpuHealthFact::default).into_iter().collect();
+            if reports.next(1, second * 1_000).is_some() {
+                told_at.push(second);
+                reports.ended(true);
+            }
+        }
+        assert_eq!(told_at, [0, 10, 15, 20, 22, 27]);
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
@@ -141,7 +175,8 @@ mod tests {
                         }
                     }
                 }
-                if let Some(facts) = reports.next(1, &agent.unfit) {
+                reports.passing.unfit.clone_from(&agent.unfit);
+                if let Some(facts) = reports.next(1, 0) {
                     prop_assert!(facts.iter().filter(|fact| !fact.end_lease).count() <= GPUS, "{facts:?}");
                     prop_assert!(sent.replace((agent.unfit.clone(), facts)).is_none(), "two at a time");
                 }

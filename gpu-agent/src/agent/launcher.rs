@@ -35,7 +35,7 @@ use super::ports::Ports;
 use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
 use super::spawn::{Fault, Prepared, Started, spawn};
 use super::staying::{Line, Staying};
-use super::{Error, attached, program, unseen};
+use super::{Error, attached, program, unheard, unseen};
 use crate::shim::control::{Control, Phase};
 use crate::shim::descriptors;
 use crate::shim::inside::DEVICES;
@@ -70,6 +70,8 @@ pub enum Order {
     Join(Joined, v1::RegisterReply),
     /// Records the cluster's replicas for the next start.
     Replicas(Members),
+    /// Keeps these faults of GPUs for the next agent, in place of the last ones.
+    Unheard(Vec<v1::GpuHealthFact>),
     /// Other machines reach this one at another host now.
     Move(String),
     /// The agent must end with this error.
@@ -178,6 +180,12 @@ impl Launcher {
                 Order::Replicas(members) => {
                     let _under_way = self.files.begin("noting the cluster's replicas", &self.fence.dir);
                     self.membership.keep_replicas(&members);
+                }
+                Order::Unheard(faults) => {
+                    let _under_way = self.files.begin("noting faults of GPUs", &self.fence.dir);
+                    if let Err(error) = unheard::write(&self.fence.dir, &self.setup.boot, faults) {
+                        tracing::warn!(%error, "a restarted agent would not know which faults of GPUs the leader has heard of");
+                    }
                 }
                 Order::Move(host) => self.setup.host = host,
                 Order::Leave(error) => {

@@ -71,6 +71,7 @@ mod streak;
 mod tree;
 mod turnover;
 mod undying;
+mod unheard;
 mod unseen;
 mod writer;
 

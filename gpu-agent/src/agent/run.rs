@@ -25,7 +25,7 @@ use super::core::{Action, Core, Event};
 use super::driver::Driver;
 use super::files::{Files, Lane};
 use super::forker::Forker;
-use super::health_reports::{HealthReports, Unfit};
+use super::health_reports::HealthReports;
 use super::home::Home;
 use super::identity::{Identity, Joined};
 use super::launcher::Order;
@@ -74,9 +74,8 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<Lef
                 agent.take_health();
                 None
             }
-            Some(is_heard) = agent.inbox.health.recv() => {
-                agent.health.ended(is_heard);
-                agent.report_health();
+            Some(reply) = agent.inbox.health.recv() => {
+                agent.health_reported(reply);
                 None
             }
             Some(error) = agent.inbox.refusals.recv() => match agent.give_way(error)? {
@@ -127,8 +126,8 @@ struct Senders {
     refusals: mpsc::Sender<Error>,
     /// Errors of the launcher for which the agent must exit.
     failures: mpsc::UnboundedSender<Error>,
-    /// Whether the leader has heard a report of health.
-    health: mpsc::UnboundedSender<bool>,
+    /// The answer to a report of health; `None` = none came.
+    health: mpsc::UnboundedSender<Option<v1::ReportHealthReply>>,
     /// Attempts that wait no longer for their machine.
     held_up: mpsc::UnboundedSender<HeldUp>,
 }
@@ -139,7 +138,7 @@ struct Inbox {
     sessions: mpsc::Receiver<(u64, Told)>,
     refusals: mpsc::Receiver<Error>,
     failures: mpsc::UnboundedReceiver<Error>,
-    health: mpsc::UnboundedReceiver<bool>,
+    health: mpsc::UnboundedReceiver<Option<v1::ReportHealthReply>>,
     held_up: mpsc::UnboundedReceiver<HeldUp>,
 }
 
@@ -198,10 +197,10 @@ struct Agent {
     /// Runs the tasks that may wait for a file.
     lane: Lane,
     health: HealthReports,
+    /// The faults that the directory has for the next agent.
+    unheard_kept: Vec<v1::GpuHealthFact>,
     looks: Vec<JoinHandle<()>>,
     home: Home,
-    /// As the log last had it.
-    unfit_logged: Unfit,
     namespaces: Namespaces,
     undying: Undying,
     clock: Clock,

@@ -258,7 +258,7 @@ impl Agents for Leader {
         let (request, mut state) = (request.into_inner(), self.state());
         state.health.extend(request.facts);
         state.unfit = request.unfit;
-        Ok(Response::new(v1::ReportHealthReply {}))
+        Ok(Response::new(v1::ReportHealthReply::default()))
     }
 
     async fn fetch_bodies(

@@ -448,7 +448,7 @@ impl World {
             node_id: process.core.node_id(),
             epoch: process.core.epoch(),
             facts,
-            unfit: String::new(),
+            ..Default::default()
         };
         self.agent_call(agent, Rpc::Health(request));
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use proto::desired::Mirror;
 use proto::v1;
+use raft_node::api::health;
 use raft_node::api::requests::{self, Present};
 use raft_node::leader::affected_nodes::{Affected, AffectedNodes};
 use raft_node::leader::keeper::Keeper;
@@ -160,7 +161,7 @@ impl World {
                 Ok(report) => Command::Report(report),
                 Err(status) => return self.violate("agents_speak", format!("a report was refused: {status}")),
             },
-            Rpc::Health(request) => match requests::health_facts(&self.replicas[at].state, request.clone()) {
+            Rpc::Health(request) => match health::of_gpus(&self.replicas[at].state, request) {
                 Ok(commands) => {
                     for body in commands {
                         self.enter(at, cmd_of("agent", body), Waiter::Duty);

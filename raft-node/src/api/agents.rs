@@ -15,7 +15,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::requests::Present;
-use super::{Api, REPLY_BYTES, attached, requests, spec, status};
+use super::{Api, REPLY_BYTES, attached, health, requests, spec, status};
 use crate::leader::{Beat, LeaderContext, Link, LinkEnd, rivals};
 use crate::machines::CallingMachine;
 
@@ -112,15 +112,17 @@ impl v1::agents_server::Agents for Api {
         request: Request<v1::ReportHealthRequest>,
     ) -> Result<Response<v1::ReportHealthReply>, Status> {
         // The state of a follower may be older than what the agent reports against.
-        self.context()?;
-        let actor = format!("node {}", request.get_ref().node_id);
-        let machine = CallingMachine::behind(&request);
-        self.replica.look(|state| machine.check(state, NodeId(request.get_ref().node_id)))?;
-        let fitness = requests::fitness(&self.replica.state(), request.get_ref());
+        let context = self.context()?;
+        let (machine, report) = (CallingMachine::behind(&request), request.into_inner());
+        let actor = format!("node {}", report.node_id);
+        self.replica.look(|state| machine.check(state, NodeId(report.node_id)))?;
+        let (fitness, commands) =
+            self.replica.look(|state| (health::fitness(state, &report), health::of_gpus(state, &report)));
+        let commands = commands?;
+        context.troubles.note(&report);
         if let Some(command) = fitness {
             self.commit(None, actor.clone(), command).await?;
         }
-        let commands = requests::health_facts(&self.replica.state(), request.into_inner())?;
         // The agent repeats no report that was refused, so a GPU that is not known must not hide the facts behind it.
         let mut unknown = None;
         for command in commands {
@@ -129,7 +131,8 @@ impl v1::agents_server::Agents for Api {
                 done => drop(done?),
             }
         }
-        unknown.map_or(Ok(Response::new(v1::ReportHealthReply {})), Err)
+        let without_fault = self.replica.look(|state| health::without_fault(state, &report));
+        unknown.map_or(Ok(Response::new(v1::ReportHealthReply { without_fault })), Err)
     }
 
     async fn fetch_bodies(

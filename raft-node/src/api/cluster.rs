@@ -8,11 +8,11 @@ use statemachine::command::{Command, GpuHealthChange, NodeOut};
 use statemachine::fit::is_unfit;
 use statemachine::machine_keys::ShutOut;
 use statemachine::record::{Alloc, Gpu, GpuHealth, Node, NodeAdmin, Versioned};
-use statemachine::{LEVEL, MachineKey, NodeId, RELEASED, REMOVED, State, Token};
+use statemachine::{Cmd, LEVEL, MachineKey, NodeId, RELEASED, REMOVED, State, Token};
 use tonic::{Request, Response, Status};
 
 use super::operate::Author;
-use super::{Api, kept, requests, status, words};
+use super::{Api, health, kept, requests, status, words};
 use crate::leader::LeaderContext;
 use crate::leader::keeper::UNHEARD_MS;
 use crate::leader::rivals::{is_renamed, renamed_to};
@@ -245,10 +245,13 @@ impl v1::cluster_server::Cluster for Api {
             let what = format!("{} can take no work yet, and comes back by itself once it can: {why}", request.node);
             return Err(error::refusal(reason::CONFLICT, what));
         }
-        self.operate(&author, id, Command::NodeAdmin { node, out }).await?;
+        let unfit = self.hidden(node, health::behind_resume).filter(|_| out.is_none());
+        self.operate_before(&author, id, Command::NodeAdmin { node, out }, unfit).await?;
         for sound in releases.then(|| sound_again(&self.replica.state(), node)).into_iter().flatten() {
             let slot = sound.slot;
-            self.commit(None, author.actor(), Command::GpuHealth(sound)).await?;
+            let trouble = self.hidden(node, |state, last| health::behind_release(state, last, slot.into()));
+            let sound = Cmd { request: None, actor: author.actor(), body: Command::GpuHealth(sound) };
+            self.commit_before(sound, trouble).await?;
             author.log(&format!("node {}: GPU {slot} is sound again", request.node));
         }
         Ok(Response::new(v1::SetNodeAdminReply {}))
@@ -266,7 +269,11 @@ impl v1::cluster_server::Cluster for Api {
             error::invalid_fields(&[("gpu_uuid".to_owned(), what)])
         })?;
         let out = Some(request.out_reason).filter(|reason| !reason.is_empty());
-        self.operate(&author, id, Command::GpuAdmin { node, gpu, out }).await?;
+        let trouble = self.hidden(node, |state, last| {
+            let slot = state.nodes.get(&node)?.value.gpus.iter().position(|known| known.uuid == gpu)?;
+            health::behind_release(state, last, slot).filter(|_| out.is_none() && state.meta.level >= 2)
+        });
+        self.operate_before(&author, id, Command::GpuAdmin { node, gpu, out }, trouble).await?;
         Ok(Response::new(v1::SetGpuAdminReply {}))
     }
 }
@@ -297,6 +304,16 @@ fn sound_again(state: &State, id: NodeId) -> Vec<GpuHealthChange> {
 }
 
 impl Api {
+    /// The command that enters a trouble which an operator's word uncovers, by the machine's last report.
+    fn hidden(
+        &self,
+        node: NodeId,
+        find: impl FnOnce(&State, &v1::ReportHealthRequest) -> Option<Command>,
+    ) -> Option<(NodeId, Command)> {
+        let last = self.context().ok()?.troubles.of(node)?;
+        self.replica.look(|state| find(state, &last)).map(|command| (node, command))
+    }
+
     /// The refusal of an operator's word about a machine with jobs, if its agent was heard a moment ago.
     fn heard_lately(&self, id: NodeId, name: &str) -> Option<Status> {
         let (context, state) = (self.context().ok()?, self.replica.state());

@@ -9,6 +9,7 @@ mod chosen;
 mod cluster;
 mod etcd;
 mod federation;
+pub mod health;
 mod history;
 mod hopeless;
 mod http;
@@ -49,7 +50,7 @@ use proto::{Secret, error, v1};
 use scheduling::tables::Tables;
 use statemachine::command::Command;
 use statemachine::record::StoredReply;
-use statemachine::{Cmd, Outcome, Reply, RequestId, State};
+use statemachine::{Cmd, NodeId, Outcome, Reply, RequestId, State};
 use tokio::sync::Mutex;
 use tonic::Status;
 
@@ -130,6 +131,15 @@ impl Api {
     /// Commits one command through the proposer; returns the reply and the revision after it.
     async fn commit(&self, request: Option<RequestId>, actor: String, body: Command) -> Result<Committed, Status> {
         self.committed(self.replica.propose(Cmd { request, actor, body }).await)
+    }
+
+    /// The same with a command right behind it, so that no plan comes between the two. That one is about a machine, in the name of its
+    /// agent, which repeats what it has told: so its outcome does not count.
+    async fn commit_before(&self, first: Cmd, behind: Option<(NodeId, Command)>) -> Result<Committed, Status> {
+        let Some((node, body)) = behind else { return self.committed(self.replica.propose(first).await) };
+        let both = vec![first, Cmd { request: None, actor: format!("node {}", node.0), body }];
+        let answers = self.replica.proposer().propose_all(both).await;
+        self.committed(answers.and_then(|mut answers| answers.swap_remove(0)))
     }
 
     fn committed(&self, answer: Answer) -> Result<Committed, Status> {

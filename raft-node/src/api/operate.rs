@@ -5,9 +5,9 @@ use std::fmt::{self, Display};
 use std::net::IpAddr;
 
 use proto::client::{CALLER, USER};
-use statemachine::RequestId;
 use statemachine::audit::Draft;
 use statemachine::command::Command;
+use statemachine::{Cmd, NodeId, RequestId};
 use tonic::{Request, Status};
 use trust::{Met, Role, Via};
 
@@ -94,9 +94,22 @@ impl Display for Author {
 impl Api {
     /// Commits an operator's command, and logs what it changed.
     pub(super) async fn operate(&self, author: &Author, id: RequestId, body: Command) -> Result<Committed, Status> {
+        self.operate_before(author, id, body, None).await
+    }
+
+    /// The same by [`Api::commit_before`].
+    pub(super) async fn operate_before(
+        &self,
+        author: &Author,
+        id: RequestId,
+        body: Command,
+        behind: Option<(NodeId, Command)>,
+    ) -> Result<Committed, Status> {
+        // A repeated request changes nothing, and neither may what is behind it.
+        let behind = behind.filter(|_| !self.replica.look(|state| state.requests.contains(&id)));
         let actor = author.actor();
         let draft = self.replica.look(|state| Draft::of(state, &actor, &body));
-        let done = self.commit(Some(id), actor, body).await?;
+        let done = self.commit_before(Cmd { request: Some(id), actor, body }, behind).await?;
         let draft = draft.filter(|_| !done.replayed);
         if let Some((subject, change)) = draft.and_then(|draft| self.replica.look(|state| draft.told(state))) {
             author.log(&format!("{subject}: {change}"));

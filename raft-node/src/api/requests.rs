@@ -7,8 +7,8 @@ use proto::error::invalid_fields;
 use proto::v1;
 use statemachine::apply::{NODE_NAME_BYTES, NUMA_DOMAINS};
 use statemachine::command::*;
-use statemachine::fit::{MAX_GPUS, is_unfit};
-use statemachine::record::{Class, Consumption, Devices, Exit, Gpu, GpuUse, Linked, Nic, NodeAdmin};
+use statemachine::fit::MAX_GPUS;
+use statemachine::record::{Class, Consumption, Devices, Exit, GpuUse, Linked, Nic};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
 
@@ -202,7 +202,7 @@ fn gpu_facts(gpu: &v1::GpuFacts, fields: &mut Fields) -> GpuFacts {
     }
 }
 
-fn health(word: &str, fields: &mut Fields) -> statemachine::record::GpuHealth {
+pub(super) fn health(word: &str, fields: &mut Fields) -> statemachine::record::GpuHealth {
     statemachine::record::GpuHealth::parse(if word.is_empty() { "OK" } else { word }).unwrap_or_else(|| {
         fields.refuse("health", format!("{word:?} is no health"));
         statemachine::record::GpuHealth::Ok
@@ -350,67 +350,6 @@ fn launch_failed(failed: v1::LaunchFailed, present: Present) -> PartReport {
             in_vain: failed.in_vain && present.level >= 2,
         },
     }
-}
-
-/// Takes a machine out of service while its agent reports that it can take no new work, and returns it afterwards. An
-/// operator's decision stands; a timed break after failed launches does not, since the agent knows better.
-pub fn fitness(state: &State, request: &v1::ReportHealthRequest) -> Option<Command> {
-    let id = NodeId(request.node_id);
-    let node = &state.nodes.get(&id).filter(|node| node.value.epoch == request.epoch)?.value;
-    let is_news = match &node.admin {
-        NodeAdmin::Ready => true,
-        NodeAdmin::Out { reason, back_ms, .. } => *back_ms > 0 || is_unfit(reason) && *reason != request.unfit,
-    };
-    let out = match (request.unfit.as_str(), &node.admin) {
-        (unfit, _) if is_news && is_unfit(unfit) => Some(NodeOut { reason: unfit.to_owned(), evict_in_ms: None }),
-        ("OK", NodeAdmin::Out { reason, .. }) if is_unfit(reason) => None,
-        _ => return None,
-    };
-    Some(Command::NodeAdmin { node: id, out })
-}
-
-/// The place of a GPU in the state, which keeps that of a GPU that vanished. An agent started since does not count that one.
-fn slot_of(state: &State, node: NodeId, fact: &v1::GpuHealthFact) -> u32 {
-    let uuid = words::parse_gpu_uuid(&fact.gpu_uuid);
-    let gpus = state.nodes.get(&node).map(|node| node.value.gpus.as_slice()).unwrap_or_default();
-    let known = gpus.iter().position(|gpu| Some(gpu.uuid) == uuid);
-    known.and_then(|slot| u32::try_from(slot).ok()).unwrap_or(fact.slot)
-}
-
-/// One command for each fact, so that each is accepted or refused on its own.
-pub fn health_facts(state: &State, request: v1::ReportHealthRequest) -> Result<Vec<Command>, Status> {
-    let mut fields = Fields::default();
-    let (node, epoch) = (NodeId(request.node_id), request.epoch);
-    let changes = request
-        .facts
-        .into_iter()
-        .map(|fact| GpuHealthChange {
-            node,
-            epoch,
-            slot: fields.narrow("facts.slot", slot_of(state, node, &fact), 127),
-            health: health(&fact.health, &mut fields),
-            xid: fields.narrow("facts.xid", fact.xid, 65_535),
-            reason: fact.reason.chars().take(256).collect(),
-            end_lease: fact.end_lease,
-        })
-        .collect();
-    fields.done(keep_faults(state, node, changes).map(Command::GpuHealth).collect())
-}
-
-/// No word of an agent ends a fault of a GPU. One that was restarted does not know of it, and would call the GPU sound once a passing
-/// trouble is over.
-fn keep_faults(state: &State, node: NodeId, changes: Vec<GpuHealthChange>) -> impl Iterator<Item = GpuHealthChange> {
-    let mut gpus = state.nodes.get(&node).map(|node| node.value.gpus.clone()).unwrap_or_default();
-    changes.into_iter().filter_map(move |change| {
-        let Some(gpu) = gpus.get_mut(usize::from(change.slot)) else { return Some(change) };
-        let told = Gpu { health: change.health, xid: change.xid, reason: change.reason.clone(), ..*gpu };
-        if !gpu.is_faulty() || told.is_faulty() || !told.is_present() {
-            *gpu = told;
-            return Some(change);
-        }
-        let (health, xid, reason) = (gpu.health, gpu.xid, gpu.reason.clone());
-        change.end_lease.then_some(GpuHealthChange { health, xid, reason, ..change })
-    })
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ pub mod replan;
 pub mod rivals;
 pub mod times;
 pub mod traces;
+mod troubles;
 
 /// The state machine's small test cluster.
 #[cfg(test)]
@@ -54,6 +55,7 @@ use loans::Lender;
 use remarks::Remarks;
 use rivals::Rivals;
 use times::Times;
+use troubles::Troubles;
 
 /// The clock by which a term measures silence, in ms since the term began. It is the monotonic one, since a wall clock
 /// can be set.
@@ -69,6 +71,7 @@ pub struct LeaderContext {
     pub links: Links,
     pub rivals: Rivals,
     pub remarks: Remarks,
+    pub troubles: Troubles,
     pub loads: Loads,
     pub certificates: Certificates,
     /// Locked while guests are planned and taken.
@@ -95,6 +98,7 @@ impl LeaderContext {
             links: Links::default(),
             rivals: Rivals::default(),
             remarks: Remarks::default(),
+            troubles: Troubles::default(),
             loads: Loads::default(),
             certificates: Certificates::default(),
             admitting: Default::default(),

@@ -11,12 +11,13 @@ use crate::agent::conditions::Conditions;
 use crate::agent::core::Event;
 use crate::agent::driver::Driver;
 use crate::agent::files::Files;
-use crate::agent::health_reports::Unfit;
+use crate::agent::health_reports::{Passing, Unfit};
 use crate::agent::launcher::Order;
 use crate::agent::neighbours::Neighbours;
 use crate::agent::session::with_advice;
 use crate::agent::turnover::Turnover;
 use crate::agent::{environment, health, remarks};
+use crate::clock::boot_ms;
 use crate::discovery::Fault;
 use crate::shim::space::Lack;
 
@@ -95,20 +96,43 @@ impl Agent {
     }
 
     /// What has changed of the reasons for which healthy GPUs get no new work.
-    fn passing(&self) -> Vec<v1::GpuHealthFact> {
+    fn passing(&mut self) -> Vec<v1::GpuHealthFact> {
         let own = (&self.conditions, &self.turnover);
         let why = why(&self.files, &self.disk, &self.driver, &self.neighbours, own);
-        health::of_machine(&self.facts.gpus, why)
+        self.health.passing.troubles = health::troubles(&self.facts.gpus, why);
+        let troubles = &self.health.passing.troubles;
+        let of = |gpu: &v1::GpuFacts| troubles.iter().find(|trouble| trouble.gpu_uuid == gpu.uuid);
+        health::of_machine(&self.facts.gpus, |gpu| of(gpu).map(|trouble| trouble.reason.clone()))
     }
 
-    fn note_health(&mut self, facts: Vec<v1::GpuHealthFact>) {
-        // What an agent finds when it starts is older than the jobs that run.
-        let is_new = self.core.epoch() > 0;
-        for fact in facts.iter().filter(|fact| fact.end_lease && is_new) {
-            self.core.excuse(&fact.gpu_uuid);
-        }
+    fn note_health(&mut self, mut facts: Vec<v1::GpuHealthFact>) {
         health::remember(&mut self.facts.gpus, &facts);
+        if self.core.epoch() == 0 {
+            // What an agent finds when it starts is older than the jobs that run. What counters tell may be older than an operator's
+            // word, too: the registration alone tells of it.
+            facts.retain(|fact| !fact.end_lease || fact.xid != 0);
+            facts.iter_mut().for_each(|fact| fact.end_lease = false);
+        }
+        facts.iter().filter(|fact| fact.end_lease).for_each(|fact| self.core.excuse(&fact.gpu_uuid));
         self.health.add(facts);
+    }
+
+    /// Takes over the faults that the agent before this one could not report.
+    pub(super) fn take_unheard(&mut self, mut faults: Vec<v1::GpuHealthFact>) {
+        self.unheard_kept.clone_from(&faults);
+        // Another GPU may have the slot of one that has vanished.
+        faults.retain(|fault| self.facts.gpus.iter().any(|gpu| gpu.uuid == fault.gpu_uuid));
+        health::remember(&mut self.facts.gpus, &faults);
+        self.health.add(faults);
+    }
+
+    /// The report under way has ended; `None` = it must be repeated.
+    pub(super) fn health_reported(&mut self, reply: Option<v1::ReportHealthReply>) {
+        self.health.ended(reply.is_some());
+        let without_fault = reply.unwrap_or_default().without_fault;
+        let has_new_fault = |gpu: &String| self.health.unheard().any(|fault| fault.gpu_uuid == *gpu);
+        health::forget(&mut self.facts.gpus, |gpu| without_fault.contains(gpu) && !has_new_fault(gpu));
+        self.take_health();
     }
 
     /// Tells the cluster and later jobs that the machine has another address.
@@ -167,37 +191,49 @@ impl Agent {
     /// Reports what has changed of the GPUs, and of whether the machine can take new work. Nothing goes out beside a registration: that
     /// carries the GPUs' state from its own beginning, and could take effect after a newer report.
     pub(super) fn report_health(&mut self) {
+        if !self.health.unheard().eq(&self.unheard_kept) {
+            self.unheard_kept = self.health.unheard().cloned().collect();
+            let _ = self.orders.send(Order::Unheard(self.unheard_kept.clone()));
+        }
         let (node_id, epoch) = (self.core.node_id(), self.core.epoch());
         if epoch == 0 {
-            return self.health.end_no_lease();
+            return;
         }
         let unfit = self.unfit();
-        if unfit != self.unfit_logged {
-            unfit.iter().for_each(|(word, why)| tracing::error!(word, "this machine gets no new work: {why}"));
-            self.unfit_logged.clone_from(&unfit);
+        if let Some((word, why)) = unfit.as_ref().filter(|_| unfit != self.health.passing.unfit) {
+            tracing::error!(word, "this machine gets no new work: {why}");
         }
-        let Some(facts) = self.core.serves().then(|| self.health.next(epoch, &unfit)).flatten() else { return };
+        self.health.passing.unfit = unfit;
+        let Some(facts) = self.core.serves().then(|| self.health.next(epoch, boot_ms())).flatten() else { return };
+        let Passing { unfit, troubles } = self.health.passing.clone();
         let unfit = unfit.map_or("OK".to_owned(), |(word, why)| format!("{word}: {why}"));
+        let report = v1::ReportHealthRequest {
+            node_id,
+            epoch,
+            facts,
+            unfit,
+            troubles: Some(v1::GpuTroubles { gpus: troubles }),
+        };
         let (client, ended, troubles) = (self.client.clone(), self.senders.health.clone(), self.troubles.clone());
         tokio::spawn(async move {
-            let is_heard = match client.report_health(v1::ReportHealthRequest { node_id, epoch, facts, unfit }).await {
-                Ok(_) => true,
+            let reply = match client.report_health(report).await {
+                Ok(reply) => Some(reply),
                 // Other refusals pass, such as that of a leader whose disk is full.
                 Err(proto::Error::Refused {
                     reason, message, code: Code::NotFound | Code::InvalidArgument, ..
                 }) => {
                     tracing::warn!(reason, message, "the state of GPUs was refused");
-                    true
+                    Some(v1::ReportHealthReply::default())
                 }
                 Err(error) => {
                     if troubles.is_news(&format!("health: {error}")) {
                         tracing::warn!(error = with_advice(&error), "the state of GPUs was not reported");
                     }
                     tokio::time::sleep(HEALTH_RETRY).await;
-                    false
+                    None
                 }
             };
-            let _ = ended.send(is_heard);
+            let _ = ended.send(reply);
         });
     }
 }

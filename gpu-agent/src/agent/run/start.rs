@@ -55,7 +55,7 @@ use crate::agent::staying::Staying;
 use crate::agent::turnover::Turnover;
 use crate::agent::undying::Undying;
 use crate::agent::writer::{self, Writer};
-use crate::agent::{Error, Options, environment, inventory, program, resident, rights, service, unseen};
+use crate::agent::{Error, Options, environment, inventory, program, resident, rights, service, unheard, unseen};
 use crate::clock;
 use crate::discovery::GpuBackend;
 use crate::shim::backstop::Alarm;
@@ -92,6 +92,7 @@ impl Agent {
         let machine = Equipment::look(&options, &directory.identity, is_busy).await?;
         let namespace = machine.namespace();
         let (mut agent, work) = Self::assemble(options, files, lane, directory, machine).await?;
+        agent.take_unheard(unheard::read(&agent.identity.dir, &work.boot));
         agent.look_at_gpus().await;
         agent.access.look().await;
         agent.follow_earlier(&work.attempts);
@@ -192,9 +193,9 @@ impl Agent {
             turnover,
             lane,
             health: HealthReports::default(),
+            unheard_kept: Vec::new(),
             looks: Vec::new(),
             home: Home::of(&options, &facts.host),
-            unfit_logged: None,
             namespaces: Namespaces::default(),
             undying: Undying::default(),
             clock: Clock::default(),
