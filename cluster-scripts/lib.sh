@@ -116,6 +116,8 @@ is_running() {
 spawn() {
   local home=$1
   shift
+  # The log is read before the new process may have made it.
+  : >>"$home/log"
   setsid -- "$@" </dev/null >>"$home/log" 2>&1 9>&- &
   local pid=$!
   disown
