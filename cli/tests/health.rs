@@ -85,6 +85,9 @@ fn an_operator_takes_one_gpu_out_and_puts_it_back() {
     let small = cluster.submit(&["--gpus", "1"], "true");
     cluster.ares(&["wait", &small]).ok();
     cluster.ares(&["node", "resume", "gpus", "--gpus"]).ok().says(&[back]);
+    say(&cluster, r#"{"do":"xid","gpu":5,"code":79}"#);
+    let both = "odd results; meanwhile XID 79";
+    cluster.until("a fault shows beside it", |cluster| cluster.ares(&["node", "health"]).out.contains(both));
     cluster.ares(&["gpu", "release", "gpus:5"]).ok().says(&["takes jobs again"]);
     cluster.ares(&["wait", &job]).ok();
     cluster.ares(&["gpu", "release", "gpus:9"]).refused(3, &["there is no GPU \"gpus:9\""]);

@@ -66,6 +66,7 @@ pub fn of_gpus(state: &State, report: &v1::ReportHealthRequest) -> Result<Vec<Co
         // Apply says what is wrong.
         return Ok(facts.into_iter().map(Command::GpuHealth).collect());
     };
+    let hidden = beside_operators_word(node, report, &facts);
     let mut all: Vec<_> = facts.into_iter().filter_map(|fact| enter(node, &mut gpus, fact)).collect();
     if let Some(troubles) = troubles {
         let now = |(slot, gpu): (u8, &Gpu)| {
@@ -76,13 +77,34 @@ pub fn of_gpus(state: &State, report: &v1::ReportHealthRequest) -> Result<Vec<Co
         let present: Vec<_> = (0..).zip(&gpus).filter(|(_, gpu)| gpu.is_present()).filter_map(now).collect();
         all.extend(present.into_iter().filter_map(|change| enter(node, &mut gpus, change)));
     }
-    Ok(all.into_iter().map(Command::GpuHealth).collect())
+    Ok(all.into_iter().map(Command::GpuHealth).chain(hidden).collect())
+}
+
+/// Adds the faults of GPUs that an operator has taken out to the operator's reason, which would hide them: a release ends both.
+fn beside_operators_word(node: &Node, report: &v1::ReportHealthRequest, facts: &[GpuHealthChange]) -> Vec<Command> {
+    let added = |(slot, gpu): (u8, &Gpu)| {
+        let before = node.withheld.get(&gpu.uuid)?;
+        let is_fault = |fact: &&GpuHealthChange| {
+            fact.slot == slot && matches!(gravity(&changed(gpu, fact)), Gravity::Error | Gravity::Quarantine)
+        };
+        let add = |reason: String, fault: &GpuHealthChange| match reason.contains(&fault.reason) {
+            true => reason,
+            false => clip(&format!("{reason}; meanwhile {}", fault.reason)),
+        };
+        let reason = facts.iter().filter(is_fault).fold(before.clone(), add);
+        (reason != *before).then(|| Command::GpuAdmin {
+            node: NodeId(report.node_id),
+            gpu: gpu.uuid,
+            out: Some(reason),
+        })
+    };
+    (0..).zip(&node.gpus).filter_map(added).collect()
 }
 
 /// UUIDs of the machine's GPUs that have no fault.
 pub(super) fn without_fault(state: &State, report: &v1::ReportHealthRequest) -> Vec<String> {
     let gpus = machine(state, report).into_iter().flat_map(|node| &node.gpus);
-    gpus.filter(|gpu| gravity(gpu) == 0).map(words::gpu_uuid).collect()
+    gpus.filter(|gpu| gravity(gpu) == Gravity::NoFault).map(words::gpu_uuid).collect()
 }
 
 fn sound(report: &v1::ReportHealthRequest, slot: u8) -> GpuHealthChange {
@@ -116,7 +138,7 @@ fn changes(
 /// Enters a change into `gpus`, as far as it counts, and returns what is to be proposed for it.
 fn enter(node: &Node, gpus: &mut [Gpu], change: GpuHealthChange) -> Option<GpuHealthChange> {
     let Some(gpu) = gpus.get_mut(usize::from(change.slot)) else { return Some(change) };
-    let told = Gpu { health: change.health, xid: change.xid, reason: change.reason.clone(), ..*gpu };
+    let told = changed(gpu, &change);
     if gravity(&told) >= gravity(gpu) || !gpu.is_present() {
         let is_news = told != *gpu;
         *gpu = told;
@@ -130,13 +152,26 @@ fn enter(node: &Node, gpus: &mut [Gpu], change: GpuHealthChange) -> Option<GpuHe
     change.end_lease.then_some(GpuHealthChange { health, xid, reason, ..change })
 }
 
+fn changed(gpu: &Gpu, change: &GpuHealthChange) -> Gpu {
+    Gpu { health: change.health, xid: change.xid, reason: change.reason.clone(), ..*gpu }
+}
+
 /// A GPU's state gives way only to one that is at least as grave.
-fn gravity(gpu: &Gpu) -> u8 {
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Gravity {
+    NoFault,
+    /// It gets no new job until it is reset.
+    Error,
+    Quarantine,
+    Gone,
+}
+
+fn gravity(gpu: &Gpu) -> Gravity {
     match gpu.health {
-        GpuHealth::Gone => 3,
-        GpuHealth::Quarantined => 2,
+        GpuHealth::Gone => Gravity::Gone,
+        GpuHealth::Quarantined => Gravity::Quarantine,
         // A registration tells of an XID by its reason alone.
-        GpuHealth::DrainWhenIdle => u8::from(gpu.is_faulty() || gpu.reason.starts_with("XID ")),
-        GpuHealth::Ok | GpuHealth::Dirty | GpuHealth::Unresponsive => 0,
+        GpuHealth::DrainWhenIdle if gpu.is_faulty() || gpu.reason.starts_with("XID ") => Gravity::Error,
+        GpuHealth::DrainWhenIdle | GpuHealth::Ok | GpuHealth::Dirty | GpuHealth::Unresponsive => Gravity::NoFault,
     }
 }
