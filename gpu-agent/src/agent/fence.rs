@@ -222,15 +222,19 @@ impl Fence {
     /// Writes the file, and syncs it and its directory. On a full disk it uses the reserved space.
     pub fn save(&self) -> io::Result<()> {
         let path = self.path();
-        let write = || {
+        with_spare(&self.dir, || {
             let mut file = begin(&path)?;
             file.write_all(&encode(&self.content, &copied::own_mark(&file)?)?)?;
             settle(&path, &file, !planted(Bug::FenceNotSynced))
-        };
-        match write() {
-            Err(error) if is_out_of_room(&error) && fs::remove_file(self.dir.join(SPARE)).is_ok() => write(),
-            other => other,
-        }
+        })
+    }
+}
+
+/// Writes a small file of this directory. On a full disk it gives up the reserved space, and tries again.
+pub fn with_spare(dir: &Path, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
+    match write() {
+        Err(error) if is_out_of_room(&error) && fs::remove_file(dir.join(SPARE)).is_ok() => write(),
+        other => other,
     }
 }
 

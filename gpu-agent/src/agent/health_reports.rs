@@ -62,6 +62,11 @@ impl HealthReports {
         Some(self.under_way.insert(std::mem::take(&mut self.waiting)).clone())
     }
 
+    /// Makes a repetition due at once, since another replica may lead now.
+    pub fn hasten(&mut self) {
+        self.again = self.again.map(|_| 0);
+    }
+
     /// The report under way has ended. `is_heard`: it need not be repeated.
     pub fn ended(&mut self, is_heard: bool) {
         let facts = self.under_way.take().unwrap_or_default();
@@ -133,12 +138,15 @@ mod tests {
         let mut told_at = Vec::new();
         for second in 0..60 {
             reports.passing.troubles = (10..22).contains(&second).then(GpuHealthFact::default).into_iter().collect();
+            if [5, 16].contains(&second) {
+                reports.hasten();
+            }
             if reports.next(1, second * 1_000).is_some() {
                 told_at.push(second);
                 reports.ended(true);
             }
         }
-        assert_eq!(told_at, [0, 10, 15, 20, 22, 27]);
+        assert_eq!(told_at, [0, 10, 15, 16, 21, 22, 27]);
     }
 
     proptest! {

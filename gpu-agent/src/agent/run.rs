@@ -273,6 +273,7 @@ impl Agent {
                     tracing::warn!("this machine can't be reached: {why}");
                 }
                 (session.outbox, session.leader) = (Some(outbox), leader);
+                self.health.hasten();
                 Event::Connected
             }
             Told::Message(message) => {

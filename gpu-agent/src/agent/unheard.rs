@@ -8,6 +8,7 @@ use std::path::Path;
 use proto::v1::GpuHealthFact;
 use serde::{Deserialize, Serialize};
 
+use super::fence::with_spare;
 use crate::shim::record::{is_gone, replace};
 
 const FILE: &str = "unheard-faults";
@@ -28,7 +29,7 @@ struct Fault {
     end_lease: bool,
 }
 
-/// Without faults it removes the file.
+/// Without faults it removes the file. A full disk gives it the space that is reserved for the fence file.
 pub fn write(dir: &Path, boot: &str, faults: Vec<GpuHealthFact>) -> io::Result<()> {
     if faults.is_empty() {
         return fs::remove_file(dir.join(FILE)).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) });
@@ -42,7 +43,8 @@ pub fn write(dir: &Path, boot: &str, faults: Vec<GpuHealthFact>) -> io::Result<(
         end_lease,
     };
     let content = Content { boot: boot.to_owned(), faults: faults.into_iter().map(kept).collect() };
-    replace(&dir.join(FILE), &serde_json::to_vec(&content)?, false)
+    let bytes = serde_json::to_vec(&content)?;
+    with_spare(dir, || replace(&dir.join(FILE), &bytes, false))
 }
 
 /// Those of this boot.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use proto::v1::{Attached, DesiredLease, JobBody, LaunchFailed, report_item::What};
 
+use crate::basics::say;
 use crate::leader::{Leader, lease, said};
 use crate::site::{Site, signal, until, with_argument, word};
 use crate::tests;
@@ -16,6 +17,7 @@ tests![
     a_start_that_hangs_costs_its_neighbours_nothing,
     a_directory_that_does_not_answer_is_the_jobs_fault,
     a_job_that_fills_the_disk_ends_and_the_machine_says_so,
+    a_fault_of_a_gpu_is_kept_on_a_full_disk,
     a_disk_without_inodes_is_told_as_such,
     no_job_fills_the_disk_with_its_output,
     an_agent_starts_on_a_full_disk,
@@ -161,6 +163,21 @@ async fn a_job_that_fills_the_disk_ends_and_the_machine_says_so() {
     assert_eq!(leader.exits(305).await[0].cause, "STOPPED");
     // Its output goes by its age, and there is room.
     told("OK").await;
+}
+
+async fn a_fault_of_a_gpu_is_kept_on_a_full_disk() {
+    let Some(small) = Small::mount("a_fault_of_a_gpu_is_kept_on_a_full_disk") else { return };
+    let gone = Leader::start().await;
+    let mut site = Site::with("n1", &["root", "gpus=sim:dgx1-v100"]).within(small.0.path());
+    site.start(&gone.addr);
+    gone.until("its first report", |state| (state.unfit == "OK").then_some(())).await;
+    until("it has reserved space", || site.dir.path().join("spare").metadata().is_ok_and(|spare| spare.len() > 0))
+        .await;
+    let mut filler = std::fs::File::create(small.0.path().join("filler")).unwrap();
+    std::io::copy(&mut std::io::repeat(1), &mut filler).unwrap_err();
+    gone.state().next_health = Some((Duration::from_secs(600), false));
+    say(&site, r#"{"do":"xid","gpu":2,"code":79}"#);
+    until("it has kept the fault", || site.dir.path().join("unheard-faults").exists()).await;
 }
 
 async fn a_disk_without_inodes_is_told_as_such() {

@@ -122,6 +122,9 @@ impl Agent {
         self.unheard_kept.clone_from(&faults);
         // Another GPU may have the slot of one that has vanished.
         faults.retain(|fault| self.facts.gpus.iter().any(|gpu| gpu.uuid == fault.gpu_uuid));
+        for back in faults.iter_mut().filter(|fault| fault.health == "GONE") {
+            "QUARANTINED".clone_into(&mut back.health);
+        }
         health::remember(&mut self.facts.gpus, &faults);
         self.health.add(faults);
     }
@@ -129,6 +132,10 @@ impl Agent {
     /// The report under way has ended; `None` = it must be repeated.
     pub(super) fn health_reported(&mut self, reply: Option<v1::ReportHealthReply>) {
         self.health.ended(reply.is_some());
+        if reply.is_none() && !self.unheard_kept.is_empty() {
+            // The disk may have refused them.
+            let _ = self.orders.send(Order::Unheard(self.unheard_kept.clone()));
+        }
         let without_fault = reply.unwrap_or_default().without_fault;
         let has_new_fault = |gpu: &String| self.health.unheard().any(|fault| fault.gpu_uuid == *gpu);
         health::forget(&mut self.facts.gpus, |gpu| without_fault.contains(gpu) && !has_new_fault(gpu));
