@@ -5,60 +5,30 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use proto::v1::GpuHealthFact;
-use serde::{Deserialize, Serialize};
+use proto::Message;
+use proto::v1::{GpuHealthFact, ReportHealthRequest};
 
 use super::fence::with_spare;
 use crate::shim::record::{is_gone, replace};
 
+/// It has the id of the boot in a line, then a report with the faults.
 const FILE: &str = "unheard-faults";
-
-#[derive(Serialize, Deserialize)]
-struct Content {
-    boot: String,
-    faults: Vec<Fault>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Fault {
-    slot: u32,
-    gpu_uuid: String,
-    health: String,
-    xid: u32,
-    reason: String,
-    end_lease: bool,
-}
 
 /// Without faults it removes the file. A full disk gives it the space that is reserved for the fence file.
 pub fn write(dir: &Path, boot: &str, faults: Vec<GpuHealthFact>) -> io::Result<()> {
     if faults.is_empty() {
         return fs::remove_file(dir.join(FILE)).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) });
     }
-    let kept = |GpuHealthFact { slot, gpu_uuid, health, xid, reason, end_lease }| Fault {
-        slot,
-        gpu_uuid,
-        health,
-        xid,
-        reason,
-        end_lease,
-    };
-    let content = Content { boot: boot.to_owned(), faults: faults.into_iter().map(kept).collect() };
-    let bytes = serde_json::to_vec(&content)?;
+    let report = ReportHealthRequest { facts: faults, ..Default::default() };
+    let bytes = [boot.as_bytes(), b"\n", &report.encode_to_vec()].concat();
     with_spare(dir, || replace(&dir.join(FILE), &bytes, false))
 }
 
 /// Those of this boot.
 pub fn read(dir: &Path, boot: &str) -> Vec<GpuHealthFact> {
-    let content = fs::read(dir.join(FILE)).ok().and_then(|bytes| serde_json::from_slice::<Content>(&bytes).ok());
-    let fact = |Fault { slot, gpu_uuid, health, xid, reason, end_lease }| GpuHealthFact {
-        slot,
-        gpu_uuid,
-        health,
-        xid,
-        reason,
-        end_lease,
-    };
-    content.filter(|content| content.boot == boot).into_iter().flat_map(|content| content.faults).map(fact).collect()
+    let bytes = fs::read(dir.join(FILE)).unwrap_or_default();
+    let report = bytes.strip_prefix(format!("{boot}\n").as_bytes()).unwrap_or_default();
+    ReportHealthRequest::decode(report).unwrap_or_default().facts
 }
 
 #[cfg(test)]

@@ -212,15 +212,9 @@ impl Agent {
         }
         self.health.passing.unfit = unfit;
         let Some(facts) = self.core.serves().then(|| self.health.next(epoch, boot_ms())).flatten() else { return };
-        let Passing { unfit, troubles } = self.health.passing.clone();
+        let Passing { unfit, troubles: gpus } = self.health.passing.clone();
         let unfit = unfit.map_or("OK".to_owned(), |(word, why)| format!("{word}: {why}"));
-        let report = v1::ReportHealthRequest {
-            node_id,
-            epoch,
-            facts,
-            unfit,
-            troubles: Some(v1::GpuTroubles { gpus: troubles }),
-        };
+        let report = v1::ReportHealthRequest { node_id, epoch, facts, unfit, troubles: Some(v1::GpuTroubles { gpus }) };
         let (client, ended, troubles) = (self.client.clone(), self.senders.health.clone(), self.troubles.clone());
         tokio::spawn(async move {
             let reply = match client.report_health(report).await {
