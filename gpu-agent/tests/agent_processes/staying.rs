@@ -175,7 +175,7 @@ async fn a_shim_serves_one_user_and_no_rank_after_a_stop() {
 
 async fn what_a_job_does_to_its_shim_reaches_no_other_job() {
     let Some(mut row) = Row::new(97_600, &["root"]).await else { return };
-    let look = "nice; ionice; chrt -p $$ | cut -d: -f2; cd /proc/self; cat limits oom_score_adj coredump_filter; nproc";
+    let look = "nice; ionice; chrt -p $$ | cut -d: -f2; cat /proc/self/timerslack_ns; cd /proc/self; cat limits oom_score_adj coredump_filter; nproc";
     row.run(look).await;
     let untouched = row.log();
     for change in [
@@ -188,6 +188,8 @@ async fn what_a_job_does_to_its_shim_reaches_no_other_job() {
         "taskset -cp $(taskset -cp $PPID | grep -o '[0-9]*$') $PPID",
         "echo 700 >/proc/$PPID/oom_score_adj",
         "echo 0x3f >/proc/$PPID/coredump_filter",
+        // Root in a container may lack the right.
+        "echo 70000 >/proc/$PPID/timerslack_ns || true",
     ] {
         row.run(change).await;
         assert!(row.exit().await.exit == Some(Exit::default()) || !is_root(), "{change}: {}", row.log());
