@@ -185,7 +185,9 @@ pub fn read_entry(bytes: &[u8]) -> Result<Logged, CodecError> {
     if count > COMMANDS_LIMIT {
         return Err(CodecError::Payload(format!("it has {count} commands, the limit is {COMMANDS_LIMIT}")));
     }
-    let (mut cmds, mut bodies) = (Vec::new(), Vec::new());
+    // A submission, the command that comes in numbers, has more bytes than this.
+    let likely = (count as usize).min(rest.len() / 128);
+    let (mut cmds, mut bodies) = (Vec::with_capacity(likely), Vec::with_capacity(likely));
     for _ in 0..count {
         let (request, (actor, _)) = (next_request(&mut rest)?, next(&mut rest)?);
         let (body, released) = next(&mut rest)?;
