@@ -14,7 +14,9 @@ use super::space::{is_ample, is_zero, write_zeros};
 
 pub(super) const FILE: &str = "spare";
 /// Bytes of zeros before each sync. A sync of the log waits for one such piece at most, not for the whole file.
-const STEP: u64 = 1 << 20;
+const STEP: u64 = 256 << 10;
+/// The longest time over which these pieces are spread.
+const SPREAD: Duration = Duration::from_millis(500);
 /// Time until the next try after a failure.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -39,16 +41,22 @@ impl Spare {
         Spare { path: dir.join(FILE), bytes, ready: None, maker: None, next_try: Instant::now(), stop: Arc::default() }
     }
 
-    /// Starts to make a spare file if there is none. Does not block.
-    pub(super) fn prepare(&mut self) {
+    /// Whether there is no spare file, and none is being made.
+    pub(super) fn is_wanted(&mut self) -> bool {
         self.collect();
-        if self.ready.is_some() || self.maker.is_some() || Instant::now() < self.next_try {
+        self.ready.is_none() && self.maker.is_none() && Instant::now() >= self.next_try
+    }
+
+    /// Starts to make a spare file if one is wanted. Does not block. It takes about `within`, so that syncs of the log find the disk
+    /// free between its pieces.
+    pub(super) fn prepare(&mut self, within: Duration) {
+        if !self.is_wanted() {
             return;
         }
         let (path, bytes, stop) = (self.path.clone(), self.bytes, self.stop.clone());
-        let maker = std::thread::Builder::new()
-            .name("ares-log-spare".to_owned())
-            .spawn(move || make(&path, bytes, &stop).inspect_err(|_| drop(std::fs::remove_file(&path))));
+        let maker = std::thread::Builder::new().name("ares-log-spare".to_owned()).spawn(move || {
+            make(&path, bytes, within.min(SPREAD), &stop).inspect_err(|_| drop(std::fs::remove_file(&path)))
+        });
         match maker {
             Ok(maker) => self.maker = Some(maker),
             Err(error) => self.failed(&error),
@@ -92,10 +100,10 @@ impl Drop for Spare {
 }
 
 /// Makes the file, or reuses that of an earlier run if it is whole. Blocks.
-fn make(path: &Path, bytes: u64, stop: &AtomicBool) -> io::Result<File> {
+fn make(path: &Path, bytes: u64, within: Duration, stop: &AtomicBool) -> io::Result<File> {
     let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
     if !is_whole(&file, bytes)? {
-        fill(path, &file, bytes, stop)?;
+        fill(path, &file, bytes, within, stop)?;
     }
     file.sync_all()?;
     Ok(file)
@@ -117,12 +125,12 @@ fn is_whole(mut file: &File, bytes: u64) -> io::Result<bool> {
     }
 }
 
-fn fill(path: &Path, file: &File, bytes: u64, stop: &AtomicBool) -> io::Result<()> {
+fn fill(path: &Path, file: &File, bytes: u64, within: Duration, stop: &AtomicBool) -> io::Result<()> {
     file.set_len(0)?;
     if !is_ample(path.parent().expect("the spare lies in a directory"), bytes)? {
         return Err(io::ErrorKind::StorageFull.into());
     }
-    let mut at = 0;
+    let (mut at, began) = (0, Instant::now());
     while at < bytes {
         if stop.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());
@@ -130,6 +138,8 @@ fn fill(path: &Path, file: &File, bytes: u64, stop: &AtomicBool) -> io::Result<(
         let next = bytes.min(at + STEP);
         write_zeros(file, at..next)?;
         file.sync_data()?;
+        let due = within.mul_f64(next as f64 / bytes as f64);
+        std::thread::sleep(due.saturating_sub(began.elapsed()));
         at = next;
     }
     Ok(())
@@ -142,7 +152,7 @@ mod tests {
     use super::*;
 
     fn wait_for(spare: &mut Spare) -> Option<SpareFile> {
-        spare.prepare();
+        spare.prepare(Duration::ZERO);
         (0..1000).find_map(|_| {
             std::thread::sleep(Duration::from_millis(5));
             spare.take()
@@ -157,6 +167,15 @@ mod tests {
         let made = wait_for(&mut spare).expect("a spare");
         assert!(std::fs::read(&made.path).expect("read") == vec![0; 3_000_000]);
         assert!(spare.take().is_none());
+    }
+
+    #[test]
+    fn its_pieces_are_spread_over_the_given_time() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (mut spare, began) = (Spare::new(dir.path(), 4 * STEP), Instant::now());
+        spare.prepare(Duration::from_secs(3_600));
+        assert!(!spare.is_wanted());
+        assert!(wait_for(&mut spare).is_some() && began.elapsed() >= SPREAD);
     }
 
     #[test]
@@ -183,7 +202,7 @@ mod tests {
     fn it_is_not_made_where_space_is_short_and_can_be_given_up() {
         let dir = tempfile::tempdir().expect("a directory");
         let mut huge = Spare::new(dir.path(), 1 << 60);
-        huge.prepare();
+        huge.prepare(Duration::ZERO);
         let maker = huge.maker.take().expect("a thread");
         let error = maker.join().expect("no panic").expect_err("no disk is as large");
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);

@@ -358,9 +358,10 @@ impl Writer {
     /// Writes the buffer; waits while the disk is full.
     fn write(&mut self) -> Result<(), LogError> {
         self.with_room(|it| it.try_write().map_err(LogError::io("write", &it.current.file.path)))?;
-        if self.spare_is_due() {
+        if self.spare_is_due() && self.spare.is_wanted() {
             check_place(&self.lock, &self.dir)?;
-            self.spare.prepare();
+            // As long as the segment's first quarter took.
+            self.spare.prepare(self.current_since.elapsed());
         }
         Ok(())
     }
