@@ -13,8 +13,6 @@ use std::time::{Duration, Instant};
 
 use prost::bytes::Bytes;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 use trust::{AccessToken, Ca, Role, Tls};
 
@@ -26,7 +24,8 @@ pub use identity::{CA, CALLER, CLUSTER, Identity, JOIN_TOKEN, PASS_ON, PROVEN, T
 use crate::error::Error;
 use crate::members::Members;
 use crate::reason;
-use crate::{v1, wire};
+use crate::v1;
+use crate::wire::Channel;
 
 /// How long calls may take.
 #[derive(Clone, Copy, Debug)]
@@ -301,7 +300,7 @@ impl Client {
         {
             identity.cluster = identity.cluster.or(ascii("cluster id", &members.cluster)?);
         }
-        Ok(InterceptedService::new(channel, identity))
+        Ok(Transport { channel, identity })
     }
 
     /// Whether the known cluster answers at another given address.
@@ -368,15 +367,12 @@ fn has_met(message: &str) -> bool {
 }
 
 fn connect_lazy(addr: &str, tls: Option<(Tls, Role)>) -> Result<Channel, Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|_| Error::Refused {
+    Channel::lazy(addr, Duration::from_millis(1_000), tls).map_err(|_| Error::Refused {
         reason: reason::INVALID_ARGUMENT.name.to_owned(),
         code: Code::InvalidArgument,
         message: format!("{addr:?} is no address: write host:port"),
         retry_after: None,
-    })?;
-    let endpoint =
-        endpoint.http2_keep_alive_interval(Duration::from_secs(5)).keep_alive_timeout(Duration::from_secs(5));
-    Ok(wire::connect_lazy(&endpoint, Duration::from_millis(1_000), tls))
+    })
 }
 
 // The request is passed by reference, since each attempt clones it anyway. The future of a call has some kilobytes and

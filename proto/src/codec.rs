@@ -4,9 +4,7 @@
 use std::marker::PhantomData;
 
 use prost::Message;
-use prost::bytes::{BufMut, Bytes};
-use tonic::Status;
-use tonic::codec::{BufferSettings, EncodeBuf, Encoder};
+use tonic::codec::BufferSettings;
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
 const BUFFER: usize = 1 << 10;
@@ -33,40 +31,5 @@ impl<Sent: Message + 'static, Heard: Message + Default + 'static> tonic::codec::
 
     fn decoder(&mut self) -> Self::Decoder {
         ProstDecoder::new(BufferSettings::new(BUFFER, AT_ONCE))
-    }
-}
-
-/// The same for a request that is encoded already.
-#[derive(Default)]
-pub struct OfEncoded<Heard>(PhantomData<Heard>);
-
-impl<Heard: Message + Default + 'static> tonic::codec::Codec for OfEncoded<Heard> {
-    type Encode = Bytes;
-    type Decode = Heard;
-    type Encoder = Verbatim;
-    type Decoder = ProstDecoder<Heard>;
-
-    fn encoder(&mut self) -> Self::Encoder {
-        Verbatim
-    }
-
-    fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(BufferSettings::new(BUFFER, AT_ONCE))
-    }
-}
-
-pub struct Verbatim;
-
-impl Encoder for Verbatim {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, bytes: Bytes, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        into.put_slice(&bytes);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BUFFER, AT_ONCE)
     }
 }

@@ -25,6 +25,7 @@ pub mod rpc;
 mod secret;
 mod sought;
 pub mod trace;
+pub mod unary;
 pub mod wire;
 
 /// Messages and services, as generated.

@@ -26,7 +26,8 @@ use crate::clocks::Clocks;
 use crate::leadership::Leadership;
 use crate::raft::Raft;
 use crate::raft::machine::Applied;
-use crate::raft::types::{Payload, Peer, TypeConfig};
+use crate::raft::made::Made;
+use crate::raft::types::{ApplyReply, Payload, Peer, TypeConfig};
 
 /// Most commands in one entry.
 pub const ENTRY_COMMANDS: usize = 1_000;
@@ -75,7 +76,9 @@ pub struct Obstacles {
 
 /// A command's outcome, and the keyspace's revision after its entry.
 pub type Answer = Result<(Outcome, u64), ProposeError>;
-type Queued = Result<oneshot::Receiver<Answer>, ProposeError>;
+/// The same, and the job that the outcome names.
+pub type WithJob = (Answer, Option<Made>);
+type Queued = Result<oneshot::Receiver<WithJob>, ProposeError>;
 
 struct Waiting {
     cmd: EncodedCmd,
@@ -84,7 +87,7 @@ struct Waiting {
     /// Lowest feature level for the command's entry.
     level: u16,
     may_start_a_job: bool,
-    answer: oneshot::Sender<Answer>,
+    answer: oneshot::Sender<WithJob>,
 }
 
 /// Lets callers propose commands. Clones share the queue.
@@ -175,29 +178,32 @@ impl Proposer {
 
     /// Proposes one command and waits until it is applied.
     pub async fn propose(&self, cmd: Cmd) -> Answer {
+        self.propose_job(cmd).await.0
+    }
+
+    /// The same for a command that makes a job.
+    pub async fn propose_job(&self, cmd: Cmd) -> WithJob {
         self.propose_within(cmd, None, None).await
     }
 
     /// Like [`Proposer::propose`], in an entry of this feature level, which raises the group to it.
     pub(crate) async fn propose_at(&self, cmd: Cmd, level: u16) -> Answer {
-        self.propose_within(cmd, None, Some(level)).await
+        self.propose_within(cmd, None, Some(level)).await.0
     }
 
     /// Like [`Proposer::propose`], for what a leader concluded in one term. The command never reaches the log in a
     /// later term, whose leader may know better: a node that was silent may have been heard since.
     pub async fn propose_in(&self, cmd: Cmd, term: u64) -> Answer {
-        self.propose_within(cmd, Some(term), None).await
+        self.propose_within(cmd, Some(term), None).await.0
     }
 
-    async fn propose_within(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> Answer {
-        match tokio::time::timeout(PATIENCE, self.propose_patiently(cmd, term, raise_to)).await {
-            Ok(answer) => answer,
-            Err(_) => Err(ProposeError::Unknown),
-        }
+    async fn propose_within(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> WithJob {
+        let patiently = async { answer_of(self.ready().await.and_then(|()| self.enqueue(cmd, term, raise_to))).await };
+        tokio::time::timeout(PATIENCE, patiently).await.unwrap_or(UNKNOWN)
     }
 
     /// Proposes commands in their order, and waits until all are applied. After an error of the whole none was proposed.
-    pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<Answer>, ProposeError> {
+    pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<WithJob>, ProposeError> {
         let until = tokio::time::Instant::now() + PATIENCE;
         tokio::time::timeout_at(until, self.ready()).await.unwrap_or(Err(ProposeError::Unknown))?;
         if self.queue.capacity() < cmds.len() {
@@ -211,13 +217,8 @@ impl Proposer {
             }
         };
         let _ = tokio::time::timeout_at(until, all).await;
-        answers.resize(count, Err(ProposeError::Unknown));
+        answers.resize(count, UNKNOWN);
         Ok(answers)
-    }
-
-    async fn propose_patiently(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> Answer {
-        self.ready().await?;
-        answer_of(self.enqueue(cmd, term, raise_to)).await
     }
 
     /// Returns once this replica takes commands.
@@ -280,9 +281,14 @@ impl Proposer {
     }
 }
 
-async fn answer_of(queued: Queued) -> Answer {
-    // The packer drops a command only when the replica stops, perhaps after it was proposed.
-    queued?.await.unwrap_or(Err(ProposeError::Unknown))
+const UNKNOWN: WithJob = (Err(ProposeError::Unknown), None);
+
+async fn answer_of(queued: Queued) -> WithJob {
+    match queued {
+        // The packer drops a command only when the replica stops, perhaps after it was proposed.
+        Ok(answered) => answered.await.unwrap_or(UNKNOWN),
+        Err(refusal) => (Err(refusal), None),
+    }
 }
 
 /// The leader that this replica knows of, unless it is this replica.
@@ -395,7 +401,7 @@ fn bytes_of(batch: &[Waiting]) -> usize {
 
 fn refuse(batch: Vec<Waiting>, err: &ProposeError) {
     for waiting in batch {
-        let _ = waiting.answer.send(Err(err.clone()));
+        let _ = waiting.answer.send((Err(err.clone()), None));
     }
 }
 
@@ -406,14 +412,15 @@ async fn propose(raft: Raft, leadership: Leadership, head: EntryHead, batch: Vec
     let result = write(&raft, &leadership, &head, cmds).await;
     drop(place);
     match result {
-        Ok((outcomes, revision)) => {
+        Ok(ApplyReply { outcomes, revision, made }) => {
+            let mut made = made.into_iter();
             for (answer, outcome) in answers.into_iter().zip(outcomes) {
-                let _ = answer.send(Ok((outcome, revision)));
+                let _ = answer.send((Ok((outcome, revision)), made.next().flatten()));
             }
         }
         Err(err) => {
             for answer in answers {
-                let _ = answer.send(Err(err.clone()));
+                let _ = answer.send((Err(err.clone()), None));
             }
         }
     }
@@ -424,7 +431,7 @@ async fn write(
     leadership: &Leadership,
     head: &EntryHead,
     cmds: Vec<EncodedCmd>,
-) -> Result<(Vec<Outcome>, u64), ProposeError> {
+) -> Result<ApplyReply, ProposeError> {
     let wanted = cmds.len();
     let payload = Payload(Bytes::from(codec::encode_entry_of(head, &cmds)));
     let (responder, written) = ProgressResponder::complete_only();
@@ -440,7 +447,7 @@ async fn write(
         tracing::error!(wanted, got = reply.outcomes.len(), "apply did not answer each command");
         return Err(ProposeError::Unknown);
     }
-    Ok((reply.outcomes, reply.revision))
+    Ok(reply)
 }
 
 fn why_not_written(raft: &Raft, err: ClientWriteError<TypeConfig>) -> ProposeError {

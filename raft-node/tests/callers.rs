@@ -227,7 +227,10 @@ pub async fn founded(dir: &Path) -> Running {
 
 pub fn encrypted(at: &Running, tls: Tls) -> Channel {
     let to = Endpoint::from_shared(format!("http://{}", at.api_addr)).expect("an address");
-    wire::connect_lazy(&to, SOON, Some((tls, trust::Role::Replica)))
+    let mut tcp = hyper_util::client::legacy::connect::HttpConnector::new();
+    tcp.set_nodelay(true);
+    let encrypt = move |io| wire::encrypt(io, tls, trust::Role::Replica, SOON);
+    to.connect_with_connector_lazy(tower::ServiceExt::and_then(tcp, encrypt))
 }
 
 /// The certificate of a machine that shows the join token.

@@ -3,6 +3,7 @@
 mod agents;
 mod backup;
 mod callers;
+mod connections;
 mod copies;
 mod etcd;
 mod group;

@@ -80,3 +80,20 @@ async fn each_job_of_a_call_is_told_whether_the_machines_could_ever_run_it() {
     assert!(one == Some(String::new()) && four != one && eight != four, "{one:?} {four:?} {eight:?}");
     assert_eq!(told, [&four, &four, &None, &four, &one, &one, &four, &eight].map(Clone::clone));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_repeated_submission_is_warned_by_the_machines_of_today() {
+    let group = Group::of(1).await;
+    group.leader().await;
+    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let mut request = submission(&["true"]);
+    request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank: 4, ..Default::default() });
+    let mut told = Vec::new();
+    for (name, gpus) in [("small", 2), ("tiny", 1), ("large", 4)] {
+        let body = Command::RegisterNode(Box::new(machine(name, 1 + told.len() as u8, gpus)));
+        group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("registered");
+        let reply = api.submit_job(Request::new(request.clone())).await.expect("accepted").into_inner();
+        told.push((reply.replayed, reply.hopeless.is_empty()));
+    }
+    assert_eq!(told, [(false, false), (true, false), (true, true)]);
+}

@@ -1,14 +1,17 @@
 //! What a client says about itself in each call, and the names of the calls' metadata.
 
-use tonic::metadata::{AsciiMetadataValue, MetadataValue};
-use tonic::service::Interceptor;
-use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
-use tonic::{Code, Request, Status};
+use std::task::{Context, Poll};
+
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::metadata::{AsciiMetadataValue, MetadataMap, MetadataValue};
+use tonic::{Code, Status};
+use tower::Service;
 use trust::{AccessToken, Tls};
 
 use crate::error::Error;
 use crate::reason;
+use crate::wire::{Channel, Received};
 
 /// Metadata of every call once the caller knows its cluster: the id in hex.
 pub const CLUSTER: &str = "ares-cluster";
@@ -27,7 +30,11 @@ pub const PROVEN: &str = "ares-proven";
 pub const CA: &str = "ares-ca";
 
 /// A channel that carries the caller's metadata.
-pub type Transport = InterceptedService<Channel, Identity>;
+#[derive(Clone)]
+pub struct Transport {
+    pub(super) channel: Channel,
+    pub(super) identity: Identity,
+}
 
 /// What the client says about itself in each call.
 #[derive(Clone, Debug, Default)]
@@ -86,26 +93,31 @@ pub(super) fn ascii(what: &str, text: &str) -> Result<Option<AsciiMetadataValue>
     Ok(Some(value))
 }
 
-impl Interceptor for Identity {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(cluster) = &self.cluster {
-            request.metadata_mut().insert(CLUSTER, cluster.clone());
+impl Service<Request<Body>> for Transport {
+    type Response = Response<Received>;
+    type Error = Status;
+    type Future = <Channel as Service<Request<Body>>>::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        self.channel.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let Identity { cluster, join_token, user, token, passed_on, abroad, tls: _ } = &self.identity;
+        let passed_on = passed_on.then(|| AsciiMetadataValue::from_static("1"));
+        let said = [
+            (CLUSTER, cluster),
+            (JOIN_TOKEN, join_token),
+            (USER, user),
+            ("authorization", token),
+            (crate::abroad::HEADER, abroad),
+            (PASS_ON, &passed_on),
+        ];
+        let mut metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
+        for (name, value) in said {
+            value.iter().for_each(|value| drop(metadata.insert(name, value.clone())));
         }
-        if let Some(token) = &self.join_token {
-            request.metadata_mut().insert(JOIN_TOKEN, token.clone());
-        }
-        if let Some(user) = &self.user {
-            request.metadata_mut().insert(USER, user.clone());
-        }
-        if let Some(token) = &self.token {
-            request.metadata_mut().insert("authorization", token.clone());
-        }
-        if let Some(machine) = &self.abroad {
-            request.metadata_mut().insert(crate::abroad::HEADER, machine.clone());
-        }
-        if self.passed_on {
-            request.metadata_mut().insert(PASS_ON, AsciiMetadataValue::from_static("1"));
-        }
-        Ok(request)
+        *request.headers_mut() = metadata.into_headers();
+        self.channel.call(request)
     }
 }

@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use scheduling::explain::{facts_of, hopeless};
 use scheduling::plan::Cache;
-use statemachine::record::{Counts, Job, Node, Versioned};
+use statemachine::TenantId;
+use statemachine::record::{Counts, Job};
 use statemachine::spec::Shape;
-use statemachine::table::Table;
-use statemachine::{JobId, NodeId, State, TenantId};
 
+use crate::raft::made::{Cluster, Made};
 use crate::replica::Replica;
 
 /// Most answers that are kept; at the limit all are dropped.
@@ -28,24 +28,8 @@ pub struct Hopeless {
 
 #[derive(Default)]
 struct Answers {
-    /// The machines, and `Meta::policy`.
-    of: Facts,
+    of: Arc<Cluster>,
     known: BTreeMap<Asked, String>,
-}
-
-type Facts = (Table<NodeId, Versioned<Node>>, u64);
-
-/// What is read of a job in place. Apply waits for each look, so answers are searched outside.
-pub struct Question {
-    job: JobId,
-    asked: Asked,
-    now: Facts,
-}
-
-impl Question {
-    pub fn of(state: &State, id: JobId, job: &Job) -> Self {
-        Self { job: id, asked: asked(job), now: facts(state) }
-    }
 }
 
 /// Whether two jobs that stay in this cluster get the same answer.
@@ -56,39 +40,32 @@ pub fn ask_alike(one: &Job, other: &Job) -> bool {
 
 impl Hopeless {
     /// Empty if the job can run, is over, or nothing is known.
-    pub fn why(&self, replica: &Replica, Question { job, asked, now }: Question) -> String {
-        if let Some(told) = self.known(&asked, &now) {
+    pub fn why(&self, replica: &Replica, made: &Made) -> String {
+        let asked = asked(made.job());
+        if let Some(told) = self.known(&asked, &made.cluster) {
             return told;
         }
         // Another submission looks at the machines: a warning is not worth the wait.
         let Ok(mut cache) = self.cache.try_lock() else { return String::new() };
-        let seen = replica.look(|state| Some((state.jobs.get(&job)?.value.clone(), facts_of(state))));
+        let seen = replica.look(|state| Some((state.jobs.get(&made.id)?.value.clone(), facts_of(state))));
         let Some((job, state)) = seen else { return String::new() };
         let told = hopeless(&state, &mut cache, &job).map_or_else(String::new, |reason| reason.to_string());
-        self.keep(facts(&state), asked, told.clone());
+        self.keep(Cluster::of(&state), asked, told.clone());
         told
     }
 
-    fn known(&self, asked: &Asked, now: &Facts) -> Option<String> {
+    fn known(&self, asked: &Asked, now: &Cluster) -> Option<String> {
         let answers = self.answers.read().unwrap_or_else(PoisonError::into_inner);
-        answers.known.get(asked).filter(|_| are_same(&answers.of, now)).cloned()
+        answers.known.get(asked).filter(|_| answers.of.is_same(now)).cloned()
     }
 
-    fn keep(&self, of: Facts, asked: Asked, told: String) {
+    fn keep(&self, of: Arc<Cluster>, asked: Asked, told: String) {
         let mut answers = self.answers.write().unwrap_or_else(PoisonError::into_inner);
-        if !are_same(&answers.of, &of) || answers.known.len() >= ANSWERS {
+        if !answers.of.is_same(&of) || answers.known.len() >= ANSWERS {
             *answers = Answers { of, known: BTreeMap::new() };
         }
         answers.known.insert(asked, told);
     }
-}
-
-fn facts(state: &State) -> Facts {
-    (state.nodes.clone(), state.meta.policy)
-}
-
-fn are_same((nodes, policy): &Facts, (other_nodes, other_policy): &Facts) -> bool {
-    nodes.is_same(other_nodes) && policy == other_policy
 }
 
 fn asked(job: &Job) -> Asked {

@@ -25,6 +25,7 @@ use super::history::Unread;
 use super::people::Answers;
 use super::{Api, requests, spec, view};
 use crate::people::{Person, explained};
+use crate::raft::made::Made;
 use crate::replica::Applied;
 use pages::Cursor;
 pub(super) use pages::Orders;
@@ -44,8 +45,7 @@ const OUTLOOK_AGE: Duration = Duration::from_secs(2);
 impl v1::jobs_server::Jobs for Api {
     async fn submit_job(&self, request: Request<v1::SubmitJobRequest>) -> Result<Response<v1::SubmitJobReply>, Status> {
         let (person, request) = requests::opened(request);
-        let submission = self.submission(person.as_ref(), request)?;
-        self.submit(person.as_ref(), submission).await.map(Response::new)
+        self.submit_one(person.as_ref(), request).await.map(Response::new)
     }
 
     async fn submit_jobs(
@@ -132,7 +132,8 @@ impl v1::jobs_server::Jobs for Api {
         let order = NewOrder { priority, class: priority_class, nice };
         let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs };
         self.commit(Some(id), user, Command::UpdateJob(update)).await?;
-        let hopeless = if has_needs { self.hopeless(JobId(job_id)) } else { String::new() };
+        let changed = has_needs.then(|| self.replica.look(|state| Made::of(state, JobId(job_id)))).flatten();
+        let hopeless = changed.map(|job| self.hopeless(&job)).unwrap_or_default();
         Ok(Response::new(v1::UpdateJobReply { hopeless }))
     }
 

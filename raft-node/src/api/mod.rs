@@ -7,6 +7,7 @@ pub mod attached;
 mod audit;
 mod chosen;
 mod cluster;
+mod connections;
 mod etcd;
 mod federation;
 pub mod health;
@@ -139,7 +140,7 @@ impl Api {
         let Some((node, body)) = behind else { return self.committed(self.replica.propose(first).await) };
         let both = vec![first, Cmd { request: None, actor: format!("node {}", node.0), body }];
         let answers = self.replica.proposer().propose_all(both).await;
-        self.committed(answers.and_then(|mut answers| answers.swap_remove(0)))
+        self.committed(answers.and_then(|mut answers| answers.swap_remove(0).0))
     }
 
     fn committed(&self, answer: Answer) -> Result<Committed, Status> {

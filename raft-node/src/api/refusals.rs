@@ -107,7 +107,13 @@ struct Asked {
 
 impl Asked {
     fn by(request: &Request<Body>) -> Self {
-        let telling = TELLING.map(|name| request.headers().get(name).cloned());
+        let mut telling = [const { None }; TELLING.len()];
+        // A call has few headers: to compare their names costs less than to hash these.
+        for (name, value) in request.headers() {
+            if let Some(at) = TELLING.iter().position(|told| *told == name.as_str()) {
+                telling[at].get_or_insert_with(|| value.clone());
+            }
+        }
         Self { met: request.extensions().get::<Met>().cloned(), telling, uri: request.uri().clone() }
     }
 

@@ -8,26 +8,27 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either};
 use proto::client::{CALLER, PASS_ON, PROVEN, never_connected};
-use proto::{Rpc, error, wire};
+use proto::wire::Channel;
+use proto::{Rpc, error};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Request, Response};
-use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 use trust::{Met, Role, Via};
 
 use super::Api;
 use crate::people;
 
-/// A dead leader must be noticed, since agents' long streams pass through here.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// How long a connection to the leader may take.
+const CONNECTS: Duration = Duration::from_secs(5);
+/// Headers about a connection of HTTP/1, which HTTP/2 forbids.
+const OF_ONE_HOP: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade"];
 
 /// A call that never reached the leader changed nothing there, so the client may try again.
-fn refusal(error: tonic::transport::Error) -> Status {
-    let status = Status::from_error(Box::new(error));
+fn refusal(status: Status) -> Status {
     if never_connected(status.message()) { error::not_leader(None) } else { status }
 }
 
@@ -50,10 +51,8 @@ impl<S> Relay<S> {
         if let Some((_, channel)) = known.as_ref().filter(|(known, _)| *known == addr) {
             return Some(channel.clone());
         }
-        let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
-        let endpoint = endpoint.keep_alive_while_idle(true).http2_keep_alive_interval(KEEP_ALIVE);
         let tls = self.api.replica.tls().map(|tls| (tls, Role::Replica));
-        let channel = wire::connect_lazy(&endpoint.keep_alive_timeout(KEEP_ALIVE), KEEP_ALIVE, tls);
+        let channel = Channel::lazy(&addr, CONNECTS, tls).ok()?;
         *known = Some((addr, channel.clone()));
         Some(channel)
     }
@@ -82,7 +81,7 @@ where
 {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Body>, Infallible>>;
+    type Future = Either<S::Future, BoxFuture<'static, Result<Response<Body>, Infallible>>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         self.inner.poll_ready(context)
@@ -95,7 +94,9 @@ where
         // This replica refuses the call itself, whichever one leads.
         let refuses = |met: &Met| self.api.replica.is_secure() && met.via == Via::Exposed;
         let asks = asks && !met.as_ref().is_some_and(refuses);
-        let Some(mut leader) = asks.then(|| self.leader()).flatten() else { return self.inner.call(request).boxed() };
+        let Some(mut leader) = asks.then(|| self.leader()).flatten() else {
+            return Either::Left(self.inner.call(request));
+        };
         let caller = met.as_ref().and_then(|met| met.from).map(|addr| addr.ip().to_canonical().to_string());
         if let Some(caller) = caller.and_then(|caller| caller.parse().ok()) {
             request.headers_mut().insert(CALLER, caller);
@@ -104,14 +105,12 @@ where
             // Without this header the leader would take the call for this replica's own.
             request.headers_mut().insert(PROVEN, people::passed_on(met.as_ref()));
         }
-        let passed_on = async move {
-            let ready = std::future::poll_fn(|context| leader.poll_ready(context)).await;
-            let answer = match ready {
-                Ok(()) => leader.call(request).await,
-                Err(error) => Err(error),
-            };
-            Ok(answer.unwrap_or_else(|error| refusal(error).into_http()))
+        for name in OF_ONE_HOP {
+            request.headers_mut().remove(name);
+        }
+        let told = |answer: Result<Response<_>, Status>| {
+            Ok(answer.map_or_else(|status| refusal(status).into_http(), |answer| answer.map(Body::new)))
         };
-        passed_on.boxed()
+        Either::Right(leader.call(request).map(told).boxed())
     }
 }

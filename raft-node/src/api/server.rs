@@ -1,10 +1,9 @@
-//! The server for clients and agents: one listener for all gRPC services and for HTTP, with keep-alive and message limits.
+//! The server for clients and agents: one listener for all gRPC services and for HTTP, with message limits.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt;
 use proto::etcdserverpb::auth_server::AuthServer;
 use proto::etcdserverpb::cluster_server;
 use proto::etcdserverpb::kv_server::KvServer;
@@ -18,7 +17,6 @@ use proto::v1::audit_server::AuditServer;
 use proto::v1::cluster_server::ClusterServer;
 use proto::v1::clusters_server::ClustersServer;
 use proto::v1::invitations_server::InvitationsServer;
-use proto::v1::jobs_server::JobsServer;
 use proto::v1::keyspace_server::KeyspaceServer;
 use proto::v1::locks_server::LocksServer;
 use proto::v1::metrics_server::MetricsServer;
@@ -31,30 +29,25 @@ use proto::v1::tenants_server::TenantsServer;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tonic::service::Routes;
-use tonic::transport::Server;
-use tower::layer::layer_fn;
-use tower::util::{MapRequestLayer, MapResponseLayer};
+use tower::ServiceBuilder;
 use web::{Host, Http};
 
-use super::Api;
 use super::etcd::with_bearer;
 use super::refusals::Counted;
 use super::relay::Relay;
 use super::routes::Services;
-use super::together::Accepted;
+use super::{Api, connections};
 use crate::auth::AuthLayer;
 use crate::callers;
 
 /// Largest request, in bytes; a job's body may take 256 KiB of it.
-const MAX_REQUEST: usize = 4 << 20;
-/// A connection is probed after this time without traffic, and closed if the peer does not answer within as much again.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+pub(super) const MAX_REQUEST: usize = 4 << 20;
 
 /// A running server.
 pub struct Served {
     pub addr: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
-    task: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
+    task: tokio::task::JoinHandle<()>,
 }
 
 impl Served {
@@ -73,25 +66,20 @@ impl Served {
 pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
-    let incoming = callers::incoming(listener, callers::Port::Api, api.replica.tls()).map_ok(Accepted::new);
+    let incoming = callers::incoming(listener, callers::Port::Api, api.replica.tls());
     let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().tell_partners());
     let loans = api.clone().deal_with_partners();
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
     let auth = if api.replica.is_secure() { auth.proving(api.replica.clone()) } else { auth };
-    let relayed = Arc::new(api.clone());
-    let counting = relayed.clone();
-    let host: Arc<dyn Host> = relayed.clone();
-    let server = Server::builder()
-        .accept_http1(true)
-        .layer(layer_fn(move |inner| Http::new(inner, host.clone())))
-        .layer(MapRequestLayer::new(with_bearer))
-        .layer(layer_fn(move |inner| Relay::new(inner, relayed.clone())))
-        .layer(MapResponseLayer::new(move |answer| roll.name_in(answer)))
-        .layer(layer_fn(move |inner| Counted::new(inner, counting.clone())))
-        .layer(auth)
-        .http2_keepalive_interval(Some(KEEP_ALIVE))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE));
-    let jobs = JobsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST);
+    let shared = Arc::new(api.clone());
+    let host: Arc<dyn Host> = shared.clone();
+    let layers = ServiceBuilder::new()
+        .layer_fn(move |inner| Http::new(inner, host.clone()))
+        .map_request(with_bearer)
+        .layer_fn(|inner| Relay::new(inner, shared.clone()))
+        .map_response(move |answer| roll.name_in(answer))
+        .layer_fn(|inner| Counted::new(inner, shared.clone()))
+        .layer(auth);
     let others = Routes::default()
         .add_service(OverviewsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KeyspaceServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
@@ -116,7 +104,8 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .add_service(AuthServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(AgentsServer::new(api).max_decoding_message_size(MAX_REQUEST))
         .prepare();
-    let task = tokio::spawn(server.serve_with_incoming_shutdown(Services { jobs, others }, incoming, async {
+    let services = layers.service(Services { api: shared.clone(), others });
+    let task = tokio::spawn(connections::serve(incoming, services, async {
         tokio::select! {
             _ = stopped => {}
             () = trend => {}

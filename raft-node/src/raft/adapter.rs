@@ -10,6 +10,7 @@ use statemachine::State;
 
 use super::build::{Builder, meta};
 use super::machine::{Shared, payload_len, position};
+use super::made::Made;
 use super::mend::MenderOf;
 use super::types::{LogId, Snapshot, SnapshotFiles, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire;
@@ -42,9 +43,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let mut bytes = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let reply = self.shared.apply(&entry).inspect_err(|err| self.shared.fail(err.to_string()))?;
+            let mut reply = self.shared.apply(&entry).inspect_err(|err| self.shared.fail(err.to_string()))?;
             bytes += payload_len(&entry) as u64;
             if let Some(responder) = responder {
+                reply.made = self.shared.look(|state| Made::by(state, &reply.outcomes));
                 responder.send(reply);
             }
         }

@@ -469,7 +469,7 @@ impl Shared {
         if entry.log_id.index.is_multiple_of(DIGEST_EVERY) {
             live.to_digest = Some(live.state.clone());
         }
-        Ok(ApplyReply { outcomes, revision: live.state.meta.rev.0 })
+        Ok(ApplyReply { outcomes, revision: live.state.meta.rev.0, made: Vec::new() })
     }
 
     /// Publishes the state's progress after a batch, and wakes the image's thread if it has enough to write. Logs new

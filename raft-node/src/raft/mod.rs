@@ -12,6 +12,7 @@ pub mod copy;
 pub mod fetch;
 pub mod image;
 pub mod machine;
+pub mod made;
 pub mod mark;
 pub mod mend;
 pub mod narrow;

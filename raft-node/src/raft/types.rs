@@ -6,6 +6,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use statemachine::Outcome;
 
+use super::made::Made;
+
 /// A finished snapshot on this machine, which openraft passes from the state machine to the network.
 pub use statemachine::storage::Snapshot as SnapshotFiles;
 
@@ -20,12 +22,15 @@ impl fmt::Display for Payload {
 }
 
 /// The result of applying one entry.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct ApplyReply {
     /// One for each command of the entry, in order.
     pub outcomes: Vec<Outcome>,
     /// The keyspace's revision after the entry.
     pub revision: u64,
+    /// One for each outcome, on the replica that has proposed the entry.
+    #[serde(skip)]
+    pub made: Vec<Option<Made>>,
 }
 
 /// A replica's addresses.

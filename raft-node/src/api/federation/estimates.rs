@@ -10,8 +10,8 @@ use tonic::Status;
 
 use super::links::{BRIEF, Link};
 use super::partners::{GUEST, stand_in};
-use crate::api::hopeless::Question;
 use crate::api::{Api, spec};
+use crate::raft::made::Made;
 
 /// Partners that a person's question about one job goes to.
 const ASKED: usize = 5;
@@ -55,24 +55,18 @@ pub(super) async fn ask(link: Link, needs: v1::EstimateRequest) -> v1::StartElse
 
 impl Api {
     /// Why a job can't run on the machines that there are, here and where it may go; empty if it can, or nothing is known.
-    pub(in crate::api) fn hopeless(&self, id: JobId) -> String {
-        let seen = self.replica.look(|state| {
-            let job = &state.jobs.get(&id)?.value;
-            let leaver = job.spec.abroad().map(|abroad| {
-                let types = job.spec.shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned());
-                (abroad.clone(), u64::from(job.spec.shape.gpus()), types.collect::<Vec<_>>(), job.holds.elsewhere)
-            });
-            Some((Question::of(state, id, job), leaver))
-        });
-        let Some((question, leaver)) = seen else { return String::new() };
-        let here = self.hopeless.why(&self.replica, question);
-        let Some((abroad, gpus, types, must_leave)) = leaver else { return here };
+    pub(in crate::api) fn hopeless(&self, made: &Made) -> String {
+        let (here, job) = (self.hopeless.why(&self.replica, made), made.job());
+        let Some(abroad) = job.spec.abroad() else { return here };
+        let (shape, must_leave) = (&job.spec.shape, job.holds.elsewhere);
         if here.is_empty() && !must_leave {
             return here;
         }
+        let types: Vec<String> =
+            self.replica.look(|state| shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect());
         let named = self.links().into_iter().filter(|link| abroad.names(&link.name));
         let barred = |link: Link| {
-            let bar = link.bars(&abroad, gpus, &types).filter(|_| !link.is_silent())?;
+            let bar = link.bars(abroad, shape.gpus().into(), &types).filter(|_| !link.is_silent())?;
             Some(format!("{}: {bar}", link.name))
         };
         let Some(bars) = named.map(barred).collect::<Option<Vec<_>>>() else { return String::new() };

@@ -3,13 +3,14 @@
 use proto::{Failure, error, reason, v1};
 use statemachine::command::{Command, SubmitJob};
 use statemachine::record::StoredReply;
-use statemachine::{Cmd, JobId, RequestId};
+use statemachine::{Cmd, RequestId};
 use tonic::Status;
 
 use crate::api::hopeless::ask_alike;
 use crate::api::{Api, requests, spec, status};
 use crate::people::{Person, explained};
 use crate::proposer::{Answer, ProposeError};
+use crate::raft::made::Made;
 
 /// Most submissions in one call.
 const SUBMISSIONS: usize = 1_000;
@@ -25,9 +26,18 @@ impl Api {
         Ok(command(id, user, spec::submit(*request.job.unwrap_or_default(), self.replica.level())?))
     }
 
+    pub(in crate::api) async fn submit_one(
+        &self,
+        person: Option<&Person>,
+        request: v1::SubmitJobRequest,
+    ) -> Result<v1::SubmitJobReply, Status> {
+        self.submit(person, self.submission(person, request)?).await
+    }
+
     pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {
-        let reply = self.submitted(person, self.replica.propose(submission).await)?;
-        Ok(v1::SubmitJobReply { hopeless: self.hopeless(JobId(reply.job_id)), ..reply })
+        let (answer, made) = self.replica.proposer().propose_job(submission).await;
+        let reply = self.submitted(person, answer)?;
+        Ok(v1::SubmitJobReply { hopeless: made.map(|made| self.hopeless(&made)).unwrap_or_default(), ..reply })
     }
 
     /// An answer for each request. The whole call fails if repeating it may change one of them.
@@ -44,37 +54,32 @@ impl Api {
         let read = |request| self.submission(person, request).map(|submission| submissions.push(submission)).err();
         let refusals: Vec<Option<Status>> = requests.into_iter().map(read).collect();
         let proposed = self.replica.proposer().propose_all(submissions).await;
-        let answers = proposed.map_err(|error| status::not_proposed(self, error))?;
+        let (answers, made): (Vec<Answer>, Vec<_>) =
+            proposed.map_err(|error| status::not_proposed(self, error))?.into_iter().unzip();
         if let Some(passing) = answers.iter().find_map(|answer| answer.as_ref().err().filter(|error| passes(error))) {
             // A refusal of the call says that nothing has changed.
             let may_have_changed = |answer: &Answer| matches!(answer, Ok(_) | Err(ProposeError::Unknown));
             let error = if answers.iter().any(may_have_changed) { ProposeError::Unknown } else { passing.clone() };
             return Err(status::not_proposed(self, error));
         }
-        let mut answers = answers.into_iter();
+        let mut answers = answers.into_iter().zip(self.hopeless_each(&made));
         let answer = |refusal: Option<Status>| match refusal {
             Some(refusal) => Err(refusal),
-            None => self.submitted(person, answers.next().unwrap_or(Err(ProposeError::Unknown))),
+            None => {
+                let (answer, hopeless) = answers.next().unwrap_or((Err(ProposeError::Unknown), String::new()));
+                self.submitted(person, answer).map(|reply| v1::SubmitJobReply { hopeless, ..reply })
+            }
         };
-        let mut answers: Vec<_> = refusals.into_iter().map(answer).collect();
-        self.tell_hopeless(answers.iter_mut().flatten().collect());
-        Ok(answers.into_iter().map(told).collect())
+        Ok(refusals.into_iter().map(answer).map(told).collect())
     }
 
     /// The jobs of one call mostly differ in their commands alone: of those in a row, only the first is asked about.
-    fn tell_hopeless(&self, replies: Vec<&mut v1::SubmitJobReply>) {
-        let are_as_before: Vec<bool> = self.replica.look(|state| {
-            let (jobs, mut last) = (replies.iter().map(|reply| state.jobs.get(&JobId(reply.job_id))), None);
-            let with_last = jobs.map(|job| std::mem::replace(&mut last, job).zip(job));
-            with_last.map(|both| both.is_some_and(|(last, job)| ask_alike(&last.value, &job.value))).collect()
-        });
-        let mut why = String::new();
-        for (reply, is_as_before) in replies.into_iter().zip(are_as_before) {
-            if !is_as_before {
-                why = self.hopeless(JobId(reply.job_id));
-            }
-            reply.hopeless = why.clone();
-        }
+    fn hopeless_each(&self, jobs: &[Option<Made>]) -> Vec<String> {
+        let alike = |one: &Option<Made>, next: &Option<Made>| {
+            one.as_ref().zip(next.as_ref()).is_some_and(|(one, next)| ask_alike(one.job(), next.job()))
+        };
+        let why = |row: &[Option<Made>]| row[0].as_ref().map(|made| self.hopeless(made)).unwrap_or_default();
+        jobs.chunk_by(alike).flat_map(|row| std::iter::repeat_n(why(row), row.len())).collect()
     }
 
     fn submitted(&self, person: Option<&Person>, answer: Answer) -> Result<v1::SubmitJobReply, Status> {

@@ -1,0 +1,230 @@
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use futures::{StreamExt, future, stream};
+use h2::server::{Builder, SendResponse};
+use h2::{Reason, RecvStream};
+use http_body::Frame;
+use http_body_util::{BodyExt, Full, StreamBody};
+use prost::bytes::Bytes;
+use tokio::io::AsyncWrite;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::sync::{mpsc, oneshot};
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::{Code, Status};
+use tower::ServiceExt;
+
+use super::socket::Socket;
+use super::*;
+use crate::client::never_connected;
+
+const PATIENCE: Duration = Duration::from_secs(20);
+
+type Call = (Request<RecvStream>, SendResponse<Bytes>);
+
+/// The server's end of one connection, which takes five calls at a time.
+struct Served {
+    calls: mpsc::UnboundedReceiver<Call>,
+    go_away: Option<oneshot::Sender<()>>,
+    task: tokio::task::JoinHandle<()>,
+}
+
+impl Served {
+    async fn by(listener: &TcpListener) -> Self {
+        let stream = listener.accept().await.unwrap().0;
+        stream.set_nodelay(true).unwrap();
+        let mut connection = Builder::new().max_concurrent_streams(5).handshake(stream).await.unwrap();
+        let ((pass, calls), (go_away, mut told)) = (mpsc::unbounded_channel(), oneshot::channel());
+        let task = tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    _ = &mut told, if !told.is_terminated() => connection.graceful_shutdown(),
+                    call = connection.accept() => match call {
+                        Some(Ok(call)) => drop(pass.send(call)),
+                        _ => return,
+                    },
+                }
+            }
+        });
+        Self { calls, go_away: Some(go_away), task }
+    }
+
+    async fn next(&mut self) -> Call {
+        tokio::time::timeout(PATIENCE, self.calls.recv()).await.expect("a call comes").expect("it is open")
+    }
+
+    /// Answers the next call with its own bytes.
+    async fn echo(&mut self) {
+        echo(self.next().await).await;
+    }
+}
+
+async fn echo((request, mut answer): Call) {
+    let bytes = Received(request.into_body()).collect().await.unwrap().to_bytes();
+    answer.send_response(Response::new(()), false).unwrap().send_data(bytes, true).unwrap();
+}
+
+async fn pair(keep_alive: Duration) -> (Channel, TcpListener) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    (Channel::probing(&listener.local_addr().unwrap().to_string(), PATIENCE, keep_alive, None).unwrap(), listener)
+}
+
+fn saying(text: &str) -> Body {
+    Body::new(Full::new(Bytes::from(text.to_owned())))
+}
+
+fn of_pieces(pieces: impl futures::Stream<Item = Bytes> + Send + 'static) -> Body {
+    Body::new(StreamBody::new(pieces.map(|piece| Ok::<_, Status>(Frame::data(piece)))))
+}
+
+/// The call begins at once, and ends with the bytes of its answer.
+fn ask(channel: &Channel, body: Body) -> tokio::task::JoinHandle<Result<Bytes, Status>> {
+    let answer = channel.clone().oneshot(Request::post("/a/b").body(body).unwrap());
+    tokio::spawn(async { Ok(answer.await?.collect().await?.to_bytes()) })
+}
+
+/// A channel that has had one answer, so it knows the server's limit.
+async fn connected(keep_alive: Duration) -> (Channel, TcpListener, Served) {
+    let (channel, listener) = pair(keep_alive).await;
+    let served = reached(&channel, &listener).await;
+    (channel, listener, served)
+}
+
+/// The next call opens a connection, and is answered.
+async fn reached(channel: &Channel, listener: &TcpListener) -> Served {
+    let call = ask(channel, saying("hello"));
+    let mut served = tokio::time::timeout(PATIENCE, Served::by(listener)).await.expect("it connects");
+    served.echo().await;
+    assert_eq!(call.await.unwrap().unwrap(), "hello");
+    served
+}
+
+#[tokio::test]
+async fn calls_beyond_the_servers_limit_wait_on_the_one_connection() {
+    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let calls: Vec<_> = (0..300).map(|number| ask(&channel, saying(&number.to_string()))).collect();
+    for _ in &calls {
+        served.echo().await;
+    }
+    for (number, call) in calls.into_iter().enumerate() {
+        assert_eq!(call.await.unwrap().unwrap(), number.to_string());
+    }
+}
+
+#[tokio::test]
+async fn a_call_that_found_no_server_says_so_and_the_next_tries_again() {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let channel = Channel::lazy(&socket.local_addr().unwrap().to_string(), PATIENCE, None).unwrap();
+    for refused in future::join_all([(); 3].map(|()| ask(&channel, saying("")))).await {
+        let status = refused.unwrap().unwrap_err();
+        assert!(status.code() == Code::Unavailable && never_connected(status.message()), "{status:?}");
+    }
+    reached(&channel, &socket.listen(1).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_broken_connection_fails_its_own_calls_alone() {
+    let (channel, listener, mut served) = connected(PATIENCE).await;
+    let call = ask(&channel, saying("lost"));
+    let _unanswered = served.next().await;
+    served.task.abort();
+    let status = call.await.unwrap().unwrap_err();
+    // The server has got it.
+    assert!(status.code() == Code::Unknown && !never_connected(status.message()), "{status:?}");
+    reached(&channel, &listener).await;
+}
+
+#[tokio::test]
+async fn a_server_that_stops_answers_its_calls_while_new_ones_go_to_the_next() {
+    let (channel, listener, mut old) = connected(PATIENCE).await;
+    let (first, last) = (ask(&channel, saying("first")), ask(&channel, saying("last")));
+    let (one, other) = (old.next().await, old.next().await);
+    drop(old.go_away.take());
+    tokio::task::yield_now().await;
+    // This answer comes behind the server's word.
+    echo(one).await;
+    assert_eq!(first.await.unwrap().unwrap(), "first");
+    reached(&channel, &listener).await;
+    echo(other).await;
+    assert_eq!(last.await.unwrap().unwrap(), "last");
+}
+
+#[tokio::test]
+async fn a_server_that_answers_no_ping_is_given_up() {
+    let (channel, listener) = pair(Duration::from_secs(1)).await;
+    let call = ask(&channel, saying("anyone?"));
+    let _silent = listener.accept().await.unwrap();
+    assert_eq!(call.await.unwrap().unwrap_err().message(), "the connection broke: no answer to a ping");
+    reached(&channel, &listener).await;
+}
+
+#[tokio::test]
+async fn a_server_that_answers_pings_may_take_its_time() {
+    const KEEP_ALIVE: Duration = Duration::from_secs(1);
+    let (channel, _listener, mut served) = connected(KEEP_ALIVE).await;
+    let call = ask(&channel, saying("slow"));
+    tokio::time::sleep(KEEP_ALIVE * 7 / 2).await;
+    served.echo().await;
+    assert_eq!(call.await.unwrap().unwrap(), "slow");
+}
+
+#[tokio::test]
+async fn a_stream_of_requests_waits_for_its_reader_and_arrives_whole() {
+    const PIECE: usize = 50_000;
+    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let taken = Arc::new(AtomicUsize::new(0));
+    let counted = taken.clone();
+    // More than any window, each way.
+    let pieces = (0..200).map(|number| Bytes::from(vec![number; PIECE]));
+    let body = stream::iter(pieces.clone()).inspect(move |_| _ = counted.fetch_add(1, Ordering::Relaxed));
+    let call = ask(&channel, of_pieces(body));
+    let unread = served.next().await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    assert!(taken.load(Ordering::Relaxed) <= 3, "{taken:?} pieces for a window of 64 KiB");
+    echo(unread).await;
+    assert!(call.await.unwrap().unwrap() == pieces.collect::<Vec<_>>().concat());
+}
+
+#[tokio::test]
+async fn the_server_hears_of_a_caller_that_gives_up() {
+    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    for body in [saying("one message"), of_pieces(stream::pending())] {
+        let call = ask(&channel, body);
+        let (_request, mut answer) = served.next().await;
+        call.abort();
+        assert_eq!(poll_fn(|cx| answer.poll_reset(cx)).await.unwrap(), Reason::CANCEL);
+    }
+}
+
+#[tokio::test]
+async fn a_stream_of_requests_is_dropped_when_the_server_has_answered_in_full() {
+    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let (more, pieces) = mpsc::channel(1);
+    let call = ask(&channel, of_pieces(tokio_stream::wrappers::ReceiverStream::new(pieces)));
+    let (request, mut answer) = served.next().await;
+    answer.send_response(Response::new(()), false).unwrap().send_data("enough".into(), true).unwrap();
+    drop((request, answer));
+    assert_eq!(call.await.unwrap().unwrap(), "enough");
+    tokio::time::timeout(PATIENCE, more.closed()).await.expect("nothing reads it any more");
+}
+
+#[tokio::test]
+async fn the_connection_ends_with_the_channel_and_its_last_call() {
+    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let call = ask(&channel, saying("last"));
+    drop(channel);
+    served.echo().await;
+    assert_eq!(call.await.unwrap().unwrap(), "last");
+    tokio::time::timeout(PATIENCE, served.task).await.expect("it is closed").unwrap();
+}
+
+#[tokio::test]
+async fn a_socket_takes_one_buffer_at_a_time() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let to = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+    assert!(!Socket::open(to, PATIENCE, None).await.unwrap().is_write_vectored());
+}

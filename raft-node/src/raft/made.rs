@@ -1,0 +1,61 @@
+//! New jobs as their entry has left them. They go along with the entry's outcomes, so that their answers need no look at the state:
+//! that would wait until the next entry is applied.
+
+use std::sync::Arc;
+
+use statemachine::command::Reply;
+use statemachine::record::{Job, Node, StoredReply, Versioned};
+use statemachine::table::{Shared, Table};
+use statemachine::{JobId, NodeId, Outcome, State};
+
+#[derive(Clone, Debug)]
+pub struct Made {
+    pub id: JobId,
+    job: Shared<Versioned<Job>>,
+    pub cluster: Arc<Cluster>,
+}
+
+/// What decides whether a job can run at all.
+#[derive(Debug, Default)]
+pub struct Cluster {
+    nodes: Table<NodeId, Versioned<Node>>,
+    /// `Meta::policy`.
+    policy: u64,
+}
+
+impl Made {
+    /// `None` if the job is not in memory.
+    pub fn of(state: &State, id: JobId) -> Option<Self> {
+        Some(Self { id, job: state.jobs.get_arc(&id)?, cluster: Cluster::of(state) })
+    }
+
+    /// One for each outcome that names a job.
+    pub(super) fn by(state: &State, outcomes: &[Outcome]) -> Vec<Option<Self>> {
+        let mut cluster = None;
+        let made = |outcome: &Outcome| {
+            let (&Outcome::Done(Reply::Stored(StoredReply::Job(id))) | &Outcome::Replayed(StoredReply::Job(id))) =
+                outcome
+            else {
+                return None;
+            };
+            let job = state.jobs.get_arc(&id)?;
+            Some(Self { id, job, cluster: Arc::clone(cluster.get_or_insert_with(|| Cluster::of(state))) })
+        };
+        outcomes.iter().map(made).collect()
+    }
+
+    pub fn job(&self) -> &Job {
+        &self.job.value
+    }
+}
+
+impl Cluster {
+    pub fn of(state: &State) -> Arc<Self> {
+        Arc::new(Self { nodes: state.nodes.clone(), policy: state.meta.policy })
+    }
+
+    /// In O(1). `false` may also mean that a change was undone.
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.nodes.is_same(&other.nodes) && self.policy == other.policy
+    }
+}
