@@ -19,8 +19,8 @@ pub const NOT_ALLOWED: u8 = 4;
 pub const CONFLICT: u8 = 5;
 pub const UNAVAILABLE: u8 = 6;
 pub const TIMED_OUT: u8 = 7;
-/// The command did its work, and its output can't be written, or not all of it could be read; the same code as EX_IOERR of
-/// sysexits.h.
+/// The command did its work, and its output can't be written, or a job's output or input was cut off; the same code as
+/// EX_IOERR of sysexits.h.
 pub const UNWRITTEN: u8 = 74;
 /// The infrastructure lost the job for good.
 pub const LOST: u8 = 75;

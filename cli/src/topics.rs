@@ -30,7 +30,7 @@ run, wait, attach and dev -- exit as the job did:
   124       its time limit ended it, and it left no code of its own but 0
   130       it was cancelled, and left no code of its own but 0
   75        the infrastructure lost it for good
-  74        it succeeded, but not all of its output could be read
+  74        it succeeded, but its output or its input was cut off
   1         it could not be launched
 
 exec and lock run exit as their command did, with 128 + N for a signal N; lock validate exits with 5 when the token is not the holder's.

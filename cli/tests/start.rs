@@ -249,6 +249,24 @@ fn input_reaches_the_job_that_reads_it() {
     assert!(!ended.err.contains("gets no input"), "{ended:?}");
 }
 
+/// The job takes that for the end of its input, and succeeds with a part of it.
+#[test]
+fn a_run_whose_input_ends_with_its_agent_does_not_exit_with_0() {
+    let mut cluster = Cluster::with_machines();
+    for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {
+        let (reader, mut writer) = std::io::pipe().expect("a pipe");
+        writer.write_all(b"one\n").expect("it has room");
+        let got = cluster.path(&format!("got{round}"));
+        let mut command = cluster.command(&["run", "--nodelist", "cores", "--", "tee", &got.to_string_lossy()]);
+        command.stdin(reader);
+        let running = Running::start(command);
+        cluster.until("the job has read a line", |_| fs::read(&got).is_ok_and(|got| got == b"one\n"));
+        end(&mut cluster, "cores");
+        cluster.agent("cores", &[]);
+        running.ended().code(74).shows(&["one"]).says(&["ends early, after 4 bytes", "SUCCEEDED"]);
+    }
+}
+
 /// As the README promises.
 #[test]
 fn dev_starts_where_its_user_stands() {

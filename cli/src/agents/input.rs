@@ -5,6 +5,7 @@
 use std::future::Future;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,6 +21,7 @@ use tonic::Code;
 use super::source::readable;
 use crate::connect::calls::cancel;
 use crate::connect::user;
+use crate::exit::{Outcome, UNWRITTEN};
 use crate::peek::{PIECE, Peek, is_waiting};
 
 /// Bytes kept for the job's next attempt, which reads the input from the beginning.
@@ -65,6 +67,8 @@ struct Input {
     taken: usize,
     /// `seen` and `taken` differ.
     is_open: Arc<AtomicBool>,
+    /// The newest attempt has read input, and lost its way to the rest.
+    is_cut: Arc<AtomicBool>,
     ended: bool,
     /// More was read than is kept, so another attempt can't start from the beginning.
     lost: bool,
@@ -73,7 +77,7 @@ struct Input {
 impl Input {
     fn new(from: OwnedFd) -> Self {
         let (reader, is_open) = (Reader::new(from), Arc::default());
-        Self { reader, read: Vec::new(), seen: 0, taken: 0, is_open, ended: false, lost: false }
+        Self { reader, read: Vec::new(), seen: 0, taken: 0, is_open, is_cut: Arc::default(), ended: false, lost: false }
     }
 
     /// The input after the first `at` bytes, which the job has read; empty at the end.
@@ -117,26 +121,30 @@ struct Place {
     permit: Option<v1::Permit>,
 }
 
-/// Passes stdin to each attempt of the job in turn, while `following` waits for the job's end.
-pub async fn pass_on<T>(client: &Client, job_id: u64, following: impl Future<Output = T>) -> T {
-    let feeding = feed(client, job_id);
+/// Passes stdin to each attempt of the job in turn, while `following` waits for the job's end. A job takes input that is cut off
+/// for all of it, so its success is then not the command's.
+pub async fn pass_on(client: &Client, job_id: u64, following: impl Future<Output = Outcome>) -> Outcome {
+    let Ok(stdin) = io::stdin().as_fd().try_clone_to_owned() else { return following.await };
+    let input = Input::new(stdin);
+    let is_cut = input.is_cut.clone();
+    let feeding = feed(client, job_id, input);
     tokio::pin!(following, feeding);
-    let ended = tokio::select! {
-        ended = &mut following => ended,
-        () = &mut feeding => return following.await,
+    let code = tokio::select! {
+        ended = &mut following => {
+            // The command does not wait if the cluster stops answering at this point.
+            let _ = tokio::time::timeout(2 * TOLD, feeding).await;
+            ended?
+        }
+        () = &mut feeding => following.await?,
     };
-    // The command does not wait if the cluster stops answering at this point.
-    let _ = tokio::time::timeout(2 * TOLD, feeding).await;
-    ended
+    Ok(if code == ExitCode::SUCCESS && is_cut.load(Ordering::Acquire) { UNWRITTEN.into() } else { code })
 }
 
 /// Ends with the job, once unread input is left to the shell again.
-async fn feed(client: &Client, job_id: u64) {
+async fn feed(client: &Client, job_id: u64, input: Input) {
     // The calls that follow the job already report a cluster that does not answer.
     let mut client = client.clone();
     client.on_silence = None;
-    let Ok(stdin) = io::stdin().as_fd().try_clone_to_owned() else { return };
-    let input = Input::new(stdin);
     let is_open = input.is_open.clone();
     let input = Arc::new(Mutex::new(input));
     let mut last = 0;
@@ -190,21 +198,23 @@ async fn send(client: &Client, job_id: u64, place: &Place, input: &Mutex<Input>)
         }
         return;
     }
-    let (mut sent, mut place) = (0, place.clone());
+    input.is_cut.store(false, Ordering::Release);
+    let (mut sent, mut place) = (None, place.clone());
     loop {
         let Err(status) = attempt(client, &place, &mut input, &mut sent).await else { return };
+        if let Some(sent) = sent {
+            eprintln!("The input of job {job_id} ends early, after {sent} bytes: {}.", status.message());
+            input.is_cut.store(true, Ordering::Release);
+            return;
+        }
         match status.code() {
-            Code::PermissionDenied if sent == 0 && place.permit.is_some() => {
+            Code::PermissionDenied if place.permit.is_some() => {
                 // It has ended.
                 place.permit = readable(client, job_id).await.ok().and_then(|job| job.permit);
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
             // The job's processes, or the agent, have not started yet.
-            Code::NotFound | Code::Unavailable if sent == 0 => tokio::time::sleep(Duration::from_millis(100)).await,
-            _ if sent > 0 => {
-                eprintln!("The input of job {job_id} ends early, after {sent} bytes: {}.", status.message());
-                return;
-            }
+            Code::NotFound | Code::Unavailable => tokio::time::sleep(Duration::from_millis(100)).await,
             code => {
                 // An attempt that ended before it read anything needs no input; this task then ends with the job.
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -221,8 +231,13 @@ async fn send(client: &Client, job_id: u64, place: &Place, input: &Mutex<Input>)
     }
 }
 
-/// One call to the agent, until the input or the attempt has ended.
-async fn attempt(client: &Client, place: &Place, input: &mut Input, sent: &mut usize) -> Result<(), tonic::Status> {
+/// One call to the agent, until the input or the attempt has ended. `sent`: bytes; `None` until the job asks for some.
+async fn attempt(
+    client: &Client,
+    place: &Place,
+    input: &mut Input,
+    sent: &mut Option<usize>,
+) -> Result<(), tonic::Status> {
     let transport =
         client.transport_to_agent(&place.address).map_err(|error| tonic::Status::unavailable(error.to_string()))?;
     let (pieces, stream) = mpsc::channel(2);
@@ -231,35 +246,42 @@ async fn attempt(client: &Client, place: &Place, input: &mut Input, sent: &mut u
     let first = v1::InputPiece { token: place.token, gives_back: true, permit, ..Default::default() };
     pieces.send(first).await.map_err(gone)?;
     let mut wanted = AgentLogsClient::new(transport).send_input(ReceiverStream::new(stream)).await?.into_inner();
-    let mut pieces = Some(pieces);
-    while let Some(asked) = wanted.next().await {
-        let asked = match asked {
-            Ok(asked) => asked,
-            Err(status) if pieces.is_some() => return Err(status),
-            Err(_) => break,
-        };
-        if asked.is_over {
-            input.take(usize::try_from(asked.read).unwrap_or(usize::MAX));
-            return Ok(());
-        }
-        let Some(to) = &pieces else { continue };
-        let data = match input.after(*sent).await {
-            Ok(data) => data,
-            Err(error) => {
+    let (mut pieces, mut is_asked) = (Some(pieces), false);
+    let end = loop {
+        // The agent may go while the job waits for input that is slow to come.
+        let data = tokio::select! {
+            biased;
+            asked = wanted.next() => match asked {
+                Some(Ok(asked)) if asked.is_over => {
+                    input.take(usize::try_from(asked.read).unwrap_or(usize::MAX));
+                    return Ok(());
+                }
+                Some(Ok(_)) => {
+                    sent.get_or_insert(0);
+                    is_asked = pieces.is_some();
+                    continue;
+                }
+                Some(Err(status)) => break Err(status),
+                None if sent.is_some() => break Err(tonic::Status::unavailable("its agent has stopped")),
+                None => break Ok(()),
+            },
+            data = input.after(sent.unwrap_or(0)), if is_asked => data.unwrap_or_else(|error| {
                 eprintln!("Standard input can't be read: {error}. The job's input ends here.");
                 Vec::new()
-            }
+            }),
         };
         let is_last = data.is_empty();
-        *sent += data.len();
-        if to.send(v1::InputPiece { data: data.into(), ..Default::default() }).await.is_err() || is_last {
-            // The agent ends the call once it has received everything.
-            pieces = None;
+        (*sent, is_asked) = (sent.map(|sent| sent + data.len()), false);
+        if let Some(to) = &pieces {
+            // If that fails, the call's end tells why.
+            let _ = to.send(v1::InputPiece { data: data.into(), ..Default::default() }).await;
         }
-    }
-    // Agents of earlier releases don't say how much was read, so all that was sent counts.
-    input.take(*sent);
-    Ok(())
+        // The agent ends the call once it has received everything.
+        pieces.take_if(|_| is_last);
+    };
+    // Without the agent's word on how much was read, all that was sent counts.
+    input.take(sent.unwrap_or(0));
+    if pieces.is_some() { end } else { Ok(()) }
 }
 
 #[cfg(test)]
