@@ -97,7 +97,8 @@ impl<'a> Attempts<'a> {
         // A single given address is trusted until a cluster has answered; among several, one may belong to another cluster by now.
         let has_answered = self.client.known().answered.is_some();
         let known_only = has_answered || self.client.shared.servers.len() > 1 || !self.is_given(addr);
-        let passed_on = self.to_leader && self.client.needs_relay();
+        // Some questions are the leader's alone, as a follower tells.
+        let passed_on = (self.to_leader || self.named.is_some()) && self.client.needs_relay();
         self.client.transport_to(addr, Role::Replica, (passed_on, None), known_only)
     }
 

@@ -63,6 +63,24 @@ async fn a_leader_that_is_not_reached_is_asked_through_others() {
 }
 
 #[tokio::test]
+async fn so_is_a_question_that_the_leader_alone_answers() {
+    let (client, tries) = (client(4_000), std::sync::Mutex::new(Vec::new()));
+    let ask = |transport: Transport| {
+        let mut tries = tries.lock().unwrap();
+        tries.push(transport.identity.passed_on);
+        std::future::ready(match tries.len() {
+            1 => Err(crate::error::not_leader(Some("127.0.0.1:9"))),
+            2 => Err(Status::unavailable("tcp connect error")),
+            _ => Ok(Response::new(())),
+        })
+    };
+    client.read_call(ask).await.unwrap();
+    // Another question stays with the replica that gets it.
+    client.read_call(ask).await.unwrap();
+    assert_eq!(*tries.lock().unwrap(), [false, false, true, false]);
+}
+
+#[tokio::test]
 async fn what_a_read_met_does_not_make_the_leader_forgotten() {
     let client = client(2_000);
     call(&client, true, |_| Some(Status::ok(""))).await.unwrap();
