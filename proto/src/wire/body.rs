@@ -1,6 +1,7 @@
 //! The bodies of requests and answers on a stream of HTTP/2.
 
 use std::future::poll_fn;
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
@@ -14,6 +15,10 @@ use tonic::body::Body;
 /// The status of a call whose stream or connection has failed.
 pub(super) fn broken(error: h2::Error) -> Status {
     match error.get_io() {
+        // The words of TLS for it are made for programmers.
+        Some(cause) if cause.kind() == io::ErrorKind::UnexpectedEof => {
+            Status::unknown("the other end closed the connection")
+        }
         Some(cause) => Status::unknown(format!("the connection broke: {cause}")),
         None => Status::from_error(Box::new(error)),
     }

@@ -1,6 +1,9 @@
 use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures::{StreamExt, future, stream};
@@ -9,7 +12,7 @@ use h2::{Reason, RecvStream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::bytes::Bytes;
-use tokio::io::AsyncWrite;
+use tokio::io::{AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{mpsc, oneshot};
 use tonic::body::Body;
@@ -220,6 +223,20 @@ async fn the_connection_ends_with_the_channel_and_its_last_call() {
     served.echo().await;
     assert_eq!(call.await.unwrap().unwrap(), "last");
     tokio::time::timeout(PATIENCE, served.task).await.expect("it is closed").unwrap();
+}
+
+#[tokio::test]
+async fn a_connection_of_tls_that_just_ends_is_told_in_plain_words() {
+    struct Cut;
+    impl tokio::io::AsyncRead for Cut {
+        fn poll_read(self: Pin<&mut Self>, _: &mut Context<'_>, _: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+            Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "no close_notify")))
+        }
+    }
+    let (mut sender, connection) = h2::client::handshake(tokio::io::join(Cut, tokio::io::sink())).await.unwrap();
+    let (answer, _) = sender.send_request(Request::get("http://a/").body(()).unwrap(), true).unwrap();
+    let _ = connection.await;
+    assert_eq!(body::broken(answer.await.unwrap_err()).message(), "the other end closed the connection");
 }
 
 #[tokio::test]
