@@ -1,9 +1,9 @@
 //! What a job takes along from where its user stands: the directory, the activated environment, the input. And its owner.
 
 use std::fs;
-use std::io::{Read, Write};
+use std::io::Write;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use crate::cluster::{Cluster, Ran, Running, ares, run};
 use sha2::{Digest, Sha256};
@@ -227,14 +227,10 @@ fn input_reaches_the_job_that_reads_it() {
     let list = cluster.path("list");
     fs::write(&list, "one\ntwo\nthree\n").expect("a file");
     let mut command = Command::new("sh");
-    let script = "while read x; do \"$0\" run -- true 2>/dev/null && echo $x; done";
+    let script = "while read x; do \"$0\" run -- true && echo $x; done";
     command.args(["-c", script, env!("CARGO_BIN_EXE_ares")]).env("ARES_SERVER", &cluster.servers[0]);
-    let mut child =
-        command.stdin(fs::File::open(&list).expect("there")).stdout(Stdio::piped()).spawn().expect("sh starts");
-    let mut out = String::new();
-    child.stdout.take().expect("piped").read_to_string(&mut out).expect("text");
-    assert!(child.wait().expect("it ends").success());
-    assert_eq!(out, "one\ntwo\nthree\n");
+    command.stdin(fs::File::open(&list).expect("there"));
+    assert_eq!(run(command).ok().out, "one\ntwo\nthree\n");
 
     // The same of a job that reads some of it, from a file and from a pipe.
     let script = "{ \"$0\" run -- sh -c 'read x; echo got $x' 2>/dev/null; cat; }";
