@@ -28,6 +28,7 @@ pub mod level;
 pub mod log;
 mod machines;
 pub mod members;
+mod open_dir;
 mod options;
 mod passes;
 mod peers;

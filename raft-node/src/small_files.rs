@@ -2,13 +2,12 @@
 //! that deletes old files takes them first. While the replica runs, it writes them again.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::identity::{self, write_private};
-use crate::log::leads_to;
+use crate::identity;
+use crate::open_dir::OpenDir;
 use crate::runtime::blocking;
 use crate::{keys, peers};
 
@@ -28,32 +27,28 @@ pub(crate) const CA_FILE: &str = "ca.pem";
 
 /// The files as they were at the last look.
 struct Files {
-    dir: PathBuf,
-    /// The directory itself.
-    open: File,
+    dir: OpenDir,
     seen: BTreeMap<&'static str, Vec<u8>>,
 }
 
 impl Files {
     fn of(dir: &Path) -> io::Result<Self> {
-        Ok(Self { dir: dir.to_owned(), open: File::open(dir)?, seen: BTreeMap::new() })
+        Ok(Self { dir: OpenDir::open(dir)?, seen: BTreeMap::new() })
     }
 
-    /// Writes those again that are gone, and returns their names. Where another directory lies at the path, nothing is
-    /// written.
+    /// Writes those again that are gone, and returns their names.
     fn look(&mut self) -> io::Result<Vec<&'static str>> {
         let mut again = Vec::new();
         for name in NAMES {
-            let path = self.dir.join(name);
-            match fs::read(&path) {
+            match self.dir.read(name) {
                 Ok(bytes) => {
                     self.seen.insert(name, bytes);
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     if let Some(bytes) = self.seen.get(name)
-                        && leads_to(&self.dir, &self.open)?
+                        && self.dir.is_in_place()?
                     {
-                        write_private(&path, bytes)?;
+                        self.dir.write_private(Path::new(name), bytes)?;
                         again.push(name);
                     }
                 }
@@ -90,6 +85,8 @@ pub(crate) async fn keep(dir: PathBuf) {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

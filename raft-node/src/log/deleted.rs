@@ -3,25 +3,19 @@
 //! since a restart needs it. The data of an emptied file (by `logrotate` with `copytruncate`) is lost: the replica
 //! makes a snapshot to replace it (`upkeep::outlive_emptied`).
 //!
-//! If the whole directory was exchanged, nothing may be written or removed there: the files are another replica's, or
-//! hide the log's own.
+//! If the whole directory was exchanged, the log stops: the files at its path are another replica's, or hide its own. Until it
+//! notices, it works in the directory that it has open.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
 
 use rustix::fs::{AtFlags, StatxFlags, statx};
 
 use super::LogError;
 use super::frame::FILE_HEADER;
-use super::segment::{SegmentFile, sync_dir};
-
-/// Whether the open file has lost its name: it was deleted, or another file took its place, as `sed -i` and rsync make one. If
-/// that can't be determined, it counts as present.
-pub(super) fn is_gone(path: &Path, open: &File) -> bool {
-    leads_to(path, open).map_or_else(|error| error.kind() == io::ErrorKind::NotFound, |is_there| !is_there)
-}
+use super::segment::SegmentFile;
+use crate::open_dir::OpenDir;
 
 /// Whether the open file is in no directory any more. Its times are not asked for: since Linux 6.13 the next write would then note a
 /// finer time, which a sync has to write too.
@@ -32,24 +26,22 @@ pub(super) fn has_no_name(open: &File) -> bool {
     }
 }
 
-/// Whether the path still leads to the open file or directory: a file system may have been mounted over it, or taken away.
-pub(crate) fn leads_to(path: &Path, open: &File) -> io::Result<bool> {
-    let (own, there) = (open.metadata()?, fs::metadata(path)?);
-    Ok((own.dev(), own.ino()) == (there.dev(), there.ino()))
-}
-
-/// Fails if the path no longer leads to the log's directory, which is `open`. If that can't be determined, it counts as
-/// the same.
-pub(super) fn check_place(open: &File, path: &Path) -> Result<(), LogError> {
-    match leads_to(path, open) {
+/// Fails if the log's path no longer leads to its directory. If that can't be determined, it counts as the same.
+pub(super) fn check_place(dir: &OpenDir) -> Result<(), LogError> {
+    match dir.is_in_place() {
         Ok(true) => Ok(()),
         Err(error) if error.kind() != io::ErrorKind::NotFound => Ok(()),
-        _ if has_no_name(open) => Err(LogError::Deleted { path: path.to_owned() }),
-        _ => Err(LogError::Exchanged { path: path.to_owned() }),
+        _ if has_no_name(&dir.file) => Err(LogError::Deleted { path: dir.path.clone() }),
+        _ => Err(LogError::Exchanged { path: dir.path.clone() }),
     }
 }
 
 impl SegmentFile {
+    /// Whether another program deleted or replaced the file.
+    pub(super) fn is_gone(&self, dir: &OpenDir) -> bool {
+        dir.has_lost(&SegmentFile::name(self.number), &self.file)
+    }
+
     /// Whether the file's header is gone.
     pub(super) fn is_emptied(&self) -> bool {
         let mut head = [0; FILE_HEADER];
@@ -60,31 +52,34 @@ impl SegmentFile {
     }
 
     /// Writes a new file with all data of this one, under the same name.
-    pub(super) fn write_again(&self) -> io::Result<SegmentFile> {
-        let begun = self.path.with_extension("again");
-        let written = copy(&self.file, &begun).and_then(|file| {
-            fs::rename(&begun, &self.path)?;
-            sync_dir(self.path.parent().unwrap_or(&self.path))?;
+    pub(super) fn write_again(&self, dir: &OpenDir) -> io::Result<SegmentFile> {
+        let name = SegmentFile::name(self.number);
+        let begun = name.replace(".log", ".again");
+        let written = dir.open_or_create(&begun).and_then(|mut file| {
+            copy(&self.file, &mut file)?;
+            dir.rename(&begun, &name)?;
+            dir.sync()?;
             Ok(file)
         });
         if written.is_err() {
-            let _ = fs::remove_file(&begun);
+            let _ = dir.remove(&begun);
         }
         Ok(SegmentFile { number: self.number, path: self.path.clone(), file: written? })
     }
 }
 
 /// Uses the file's own position, which is free: reads and writes of a segment pass their offsets.
-fn copy(mut from: &File, to: &Path) -> io::Result<File> {
-    let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(to)?;
+fn copy(mut from: &File, to: &mut File) -> io::Result<()> {
+    to.set_len(0)?;
     from.seek(SeekFrom::Start(0))?;
-    io::copy(&mut from, &mut file)?;
-    file.sync_all()?;
-    Ok(file)
+    io::copy(&mut from, to)?;
+    to.sync_all()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::log::frame::file_header;
 

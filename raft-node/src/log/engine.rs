@@ -34,7 +34,7 @@ impl Log {
         let recovered = recovery::open(dir, &options)?;
         let shared = Arc::new(Shared::new());
         let (queue, requests) = channel();
-        let writer = Writer::new(dir.to_owned(), options, shared.clone(), requests, recovered);
+        let writer = Writer::new(options, shared.clone(), requests, recovered);
         #[cfg(feature = "simulated")]
         let io_thread = {
             crate::simulated::disk::mount(dir, super::ByHand::new(writer));

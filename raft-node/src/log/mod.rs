@@ -41,7 +41,6 @@ use bytes::Bytes;
 
 #[cfg(feature = "simulated")]
 pub(crate) use cut::exchanged;
-pub(crate) use deleted::leads_to;
 pub use engine::{Log, LogReader, PendingRead};
 pub use frame::MAX_DATA;
 #[cfg(feature = "simulated")]

@@ -16,12 +16,13 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::frame::{self, Base, Frame, Kind};
 use super::reserve;
-use super::segment::{Segment, SegmentFile, sync_dir};
+use super::segment::{Segment, SegmentFile};
 use super::space::is_zero;
 use super::view::{Place, View};
 use super::vote::{Found, VoteFiles};
 use super::witness::{Known, Witness};
 use super::{LogError, Options, Record, Vote};
+use crate::open_dir::OpenDir;
 
 /// Tries to get the lock, 300 ms in all.
 const LOCK_TRIES: u32 = 30;
@@ -33,31 +34,31 @@ pub(super) struct Recovered {
     /// Oldest first. The last one is written to, and there is always one.
     pub segments: VecDeque<Segment>,
     pub votes: VoteFiles,
-    /// Held while the log is open.
-    pub lock: File,
+    /// Locked while the log is open.
+    pub dir: OpenDir,
 }
 
 pub(super) fn open(dir: &Path, options: &Options) -> Result<Recovered, LogError> {
     std::fs::create_dir_all(dir).map_err(LogError::io("create", dir))?;
     if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        sync_dir(parent).map_err(LogError::io("sync", parent))?;
+        File::open(parent).and_then(|it| it.sync_all()).map_err(LogError::io("sync", parent))?;
     }
-    let lock = lock(dir)?;
+    let locked = lock(dir)?;
     let (kept, orphans) = segment_numbers(dir)?;
     let (vote, known) = find_vote(dir, !kept.is_empty())?;
     let plan = replay(dir, &kept, vote, options)?;
     let known = known.max(Witness::look(dir).unwrap_or_default());
     check_durable(dir, &plan, known)?;
-    commit(dir, options, plan, orphans, (vote, known), lock)
+    commit(locked, options, plan, orphans, (vote, known))
 }
 
 /// Locks the directory, since only one process may write to it. Tries for a while: the last holder may be exiting, and
 /// a process that it has just forked holds the lock, too, until its exec.
-fn lock(dir: &Path) -> Result<File, LogError> {
-    let file = File::open(dir).map_err(LogError::io("open", dir))?;
+fn lock(dir: &Path) -> Result<OpenDir, LogError> {
+    let open = OpenDir::open(dir).map_err(LogError::io("open", dir))?;
     for _ in 0..LOCK_TRIES {
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => return Ok(file),
+        match flock(&open.file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => return Ok(open),
             Err(rustix::io::Errno::WOULDBLOCK) => std::thread::sleep(LOCK_PAUSE),
             Err(error) => return Err(LogError::io("lock", dir)(error.into())),
         }
@@ -270,14 +271,14 @@ fn apply_base(view: &mut View, found: &Frame<'_>) -> Result<(), String> {
 /// the kernel even takes it for written, and no later sync would write it. So everything that is not proven durable is
 /// written again.
 fn commit(
-    dir: &Path,
+    open: OpenDir,
     options: &Options,
     plan: Plan,
     orphans: Vec<PathBuf>,
     (vote, known): (Option<Vote>, Known),
-    lock: File,
 ) -> Result<Recovered, LogError> {
     let Plan { mut view, mut segments, unborn, cut, read } = plan;
+    let dir = &open;
     for path in orphans.iter().chain(&unborn) {
         std::fs::remove_file(path).map_err(LogError::io("remove", path))?;
     }
@@ -297,17 +298,17 @@ fn commit(
                 file.set_len(last.len).map_err(LogError::io("cut", path))?;
             }
             file.sync_all().map_err(LogError::io("sync", path))?;
-            sync_dir(dir).map_err(LogError::io("sync", dir))?;
+            dir.sync().map_err(LogError::io("sync", &dir.path))?;
         }
         None => {
             let base = Base { first: 0, last: None };
             let first = Segment::create(dir, 1, None, base, None);
-            let first = first.map_err(LogError::io("create the first segment in", dir))?;
+            let first = first.map_err(LogError::io("create the first segment in", &dir.path))?;
             view.segments.insert(1, first.file.clone());
             segments.push_back(first);
         }
     }
     let last = segments.back_mut().expect("made if there was none");
-    last.extend(dir, options.segment_bytes).map_err(LogError::io("extend the last segment in", dir))?;
-    Ok(Recovered { view, segments, votes, lock })
+    last.extend(dir, options.segment_bytes).map_err(LogError::io("extend the last segment in", &dir.path))?;
+    Ok(Recovered { view, segments, votes, dir: open })
 }

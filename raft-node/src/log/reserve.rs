@@ -2,30 +2,30 @@
 //! and acknowledge what it holds. Meanwhile the replica, told by [`super::Log::disk_full`], hands leadership over and
 //! refuses new writes. Once the reserve can be taken again, the disk has space again.
 
-use std::fs::OpenOptions;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::space::{is_ample, is_full, write_zeros};
+use crate::open_dir::OpenDir;
 
 pub(super) const FILE: &str = "reserve";
 
 /// Releases the space that an earlier run left in reserve; false if there was none.
-pub(super) fn release(dir: &Path) -> bool {
-    std::fs::remove_file(dir.join(FILE)).is_ok()
+pub(super) fn release(dir: &OpenDir) -> bool {
+    dir.remove(FILE).is_ok()
 }
 
 pub(super) struct Reserve {
-    path: PathBuf,
+    dir: Arc<OpenDir>,
     bytes: u64,
     held: bool,
 }
 
 impl Reserve {
-    pub(super) fn new(dir: &Path, bytes: u64) -> Reserve {
-        Reserve { path: dir.join(FILE), bytes, held: false }
+    pub(super) fn new(dir: Arc<OpenDir>, bytes: u64) -> Reserve {
+        Reserve { dir, bytes, held: false }
     }
 
     pub(super) fn held(&self) -> bool {
@@ -37,7 +37,7 @@ impl Reserve {
         let taken = self.fill();
         self.held = taken.is_ok();
         if !self.held {
-            std::fs::remove_file(&self.path).ok();
+            release(&self.dir);
         }
         taken
     }
@@ -45,15 +45,14 @@ impl Reserve {
     /// Takes the space again. Twice as much must be free; otherwise a disk at its limit would switch between full and
     /// not full, and leadership would move each time.
     pub(super) fn take_again(&mut self) -> io::Result<()> {
-        let dir = self.path.parent().expect("the reserve lies in a directory");
-        if !is_ample(dir, self.bytes)? {
+        if !is_ample(&self.dir, self.bytes)? {
             return Err(io::ErrorKind::StorageFull.into());
         }
         self.take()
     }
 
     fn fill(&self) -> io::Result<()> {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(&self.path)?;
+        let file = self.dir.open_or_create(FILE)?;
         match fallocate(&file, FallocateFlags::empty(), 0, self.bytes) {
             Ok(()) => Ok(()),
             Err(error) if is_full(&error.into()) => Err(error.into()),
@@ -64,6 +63,6 @@ impl Reserve {
 
     /// Releases the space; false if it was released before.
     pub(super) fn give_up(&mut self) -> bool {
-        std::mem::take(&mut self.held) && std::fs::remove_file(&self.path).is_ok()
+        std::mem::take(&mut self.held) && release(&self.dir)
     }
 }

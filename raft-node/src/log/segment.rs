@@ -11,8 +11,9 @@ use bytes::Bytes;
 
 use super::frame::{self, Base, Frame, Kind};
 use super::space::{is_ample, is_full, write_zeros};
-use super::spare::SpareFile;
+use super::spare::{self, SpareFile};
 use super::{EntryId, LogError, Record};
+use crate::open_dir::OpenDir;
 
 /// An open segment. Readers share it, and may use it after its name is gone from the directory.
 #[derive(Debug)]
@@ -23,8 +24,12 @@ pub(super) struct SegmentFile {
 }
 
 impl SegmentFile {
+    pub(super) fn name(number: u32) -> String {
+        format!("{number:012}.log")
+    }
+
     pub(super) fn path(dir: &Path, number: u32) -> PathBuf {
-        dir.join(format!("{number:012}.log"))
+        dir.join(SegmentFile::name(number))
     }
 
     /// The number of the segment with this file name.
@@ -58,7 +63,7 @@ impl Segment {
     /// Creates a segment with its header and base frame, from the spare file if there is one. File and name are durable
     /// when this returns; after an error no file is left.
     pub(super) fn create(
-        dir: &Path,
+        dir: &OpenDir,
         number: u32,
         purged: Option<EntryId>,
         base: Base,
@@ -66,20 +71,17 @@ impl Segment {
     ) -> io::Result<Segment> {
         let head = head(number, purged, base);
         let len = head.len() as u64;
-        let path = SegmentFile::path(dir, number);
+        let name = SegmentFile::name(number);
         let (file, size) = match spare {
-            Some(spare) => (name_when_begun(spare.file, &head, &spare.path, &path)?, spare.bytes.max(len)),
-            None => {
-                let file = OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
-                (name_when_begun(file, &head, &path, &path)?, len)
-            }
+            Some(spare) => (name_when_begun(dir, spare.file, &head, spare::FILE, &name)?, spare.bytes.max(len)),
+            None => (name_when_begun(dir, dir.create_new(&name)?, &head, &name, &name)?, len),
         };
-        let file = Arc::new(SegmentFile { number, path, file });
+        let file = Arc::new(SegmentFile { number, path: dir.path.join(name), file });
         Ok(Segment { file, len, size, recorded: 0, max_index: None })
     }
 
     /// Extends the file with zeros, if there is enough space, and syncs it. Blocks for a while.
-    pub(super) fn extend(&mut self, dir: &Path, size: u64) -> io::Result<()> {
+    pub(super) fn extend(&mut self, dir: &OpenDir, size: u64) -> io::Result<()> {
         if self.size >= size || !is_ample(dir, size)? {
             return Ok(());
         }
@@ -137,21 +139,16 @@ fn head(number: u32, purged: Option<EntryId>, base: Base) -> Vec<u8> {
     bytes
 }
 
-/// Writes and syncs the head of the file at `from`, and only then renames it to `to`, which may be the same path.
-fn name_when_begun(file: File, head: &[u8], from: &Path, to: &Path) -> io::Result<File> {
+/// Writes and syncs the head of the file named `from`, and only then renames it to `to`, which may be the same name.
+fn name_when_begun(dir: &OpenDir, file: File, head: &[u8], from: &str, to: &str) -> io::Result<File> {
     let written = file.write_all_at(head, 0).and_then(|()| file.sync_data());
-    let named = written.and_then(|()| std::fs::rename(from, to)).and_then(|()| sync_dir(to.parent().unwrap_or(to)));
+    let named = written.and_then(|()| dir.rename(from, to)).and_then(|()| dir.sync());
     if let Err(error) = named {
-        std::fs::remove_file(from).ok();
-        std::fs::remove_file(to).ok();
+        dir.remove(from).ok();
+        dir.remove(to).ok();
         return Err(error);
     }
     Ok(file)
-}
-
-/// Makes created and removed names in `dir` durable.
-pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
 }
 
 /// Reads adjacent entries with few system calls.

@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
 
-use rustix::fs::statvfs;
+use rustix::fs::fstatvfs;
+
+use crate::open_dir::OpenDir;
 
 /// Zeros that are written, or compared with, at once.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
@@ -28,8 +29,8 @@ pub(super) fn is_zero(bytes: &[u8]) -> bool {
 
 /// Whether the disk of `dir` has twice this much free. Files that only make the log faster, or can wait, must not fill
 /// a disk.
-pub(super) fn is_ample(dir: &Path, bytes: u64) -> io::Result<bool> {
-    let disk = statvfs(dir)?;
+pub(super) fn is_ample(dir: &OpenDir, bytes: u64) -> io::Result<bool> {
+    let disk = fstatvfs(&dir.file)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize) >= bytes.saturating_mul(2))
 }
 

@@ -2,15 +2,15 @@
 //! Syncing an overwrite waits only for its data. Syncing a growing file also waits for the file system's journal, and
 //! with it, on ext4, for other processes' dirty pages. Without a spare file the writer creates a new one.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use super::space::{is_ample, is_zero, write_zeros};
+use crate::open_dir::OpenDir;
 
 pub(super) const FILE: &str = "spare";
 /// Bytes of zeros before each sync. A sync of the log waits for one such piece at most, not for the whole file.
@@ -21,7 +21,7 @@ const SPREAD: Duration = Duration::from_millis(500);
 const RETRY: Duration = Duration::from_secs(5);
 
 pub(super) struct Spare {
-    path: PathBuf,
+    dir: Arc<OpenDir>,
     bytes: u64,
     ready: Option<File>,
     maker: Option<JoinHandle<io::Result<File>>>,
@@ -31,14 +31,13 @@ pub(super) struct Spare {
 
 /// A durable file of zeros. Its name need not be durable.
 pub(super) struct SpareFile {
-    pub path: PathBuf,
     pub file: File,
     pub bytes: u64,
 }
 
 impl Spare {
-    pub(super) fn new(dir: &Path, bytes: u64) -> Spare {
-        Spare { path: dir.join(FILE), bytes, ready: None, maker: None, next_try: Instant::now(), stop: Arc::default() }
+    pub(super) fn new(dir: Arc<OpenDir>, bytes: u64) -> Spare {
+        Spare { dir, bytes, ready: None, maker: None, next_try: Instant::now(), stop: Arc::default() }
     }
 
     /// Whether there is no spare file, and none is being made.
@@ -53,26 +52,26 @@ impl Spare {
         if !self.is_wanted() {
             return;
         }
-        let (path, bytes, stop) = (self.path.clone(), self.bytes, self.stop.clone());
-        let maker = std::thread::Builder::new().name("ares-log-spare".to_owned()).spawn(move || {
-            make(&path, bytes, within.min(SPREAD), &stop).inspect_err(|_| drop(std::fs::remove_file(&path)))
-        });
+        let (dir, bytes, stop) = (self.dir.clone(), self.bytes, self.stop.clone());
+        let maker = std::thread::Builder::new()
+            .name("ares-log-spare".to_owned())
+            .spawn(move || make(&dir, bytes, within.min(SPREAD), &stop).inspect_err(|_| drop(dir.remove(FILE))));
         match maker {
             Ok(maker) => self.maker = Some(maker),
             Err(error) => self.failed(&error),
         }
     }
 
-    /// The spare file, if it is ready.
+    /// The spare file, if it is ready, and no other program has deleted it.
     pub(super) fn take(&mut self) -> Option<SpareFile> {
         self.collect();
-        let file = self.ready.take()?;
-        Some(SpareFile { path: self.path.clone(), file, bytes: self.bytes })
+        let file = self.ready.take().filter(|file| !self.dir.has_lost(FILE, file))?;
+        Some(SpareFile { file, bytes: self.bytes })
     }
 
     /// Deletes the spare file to free its space; false if there was none.
     pub(super) fn give_up(&mut self) -> bool {
-        self.take().is_some_and(|spare| std::fs::remove_file(spare.path).is_ok())
+        self.take().is_some() && self.dir.remove(FILE).is_ok()
     }
 
     fn collect(&mut self) {
@@ -85,7 +84,7 @@ impl Spare {
     }
 
     fn failed(&mut self, error: &io::Error) {
-        tracing::debug!(path = %self.path.display(), %error, "the next segment's file was not made ahead");
+        tracing::debug!(dir = %self.dir.path.display(), %error, "the next segment's file was not made ahead");
         self.next_try = Instant::now() + RETRY;
     }
 }
@@ -100,10 +99,10 @@ impl Drop for Spare {
 }
 
 /// Makes the file, or reuses that of an earlier run if it is whole. Blocks.
-fn make(path: &Path, bytes: u64, within: Duration, stop: &AtomicBool) -> io::Result<File> {
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+fn make(dir: &OpenDir, bytes: u64, within: Duration, stop: &AtomicBool) -> io::Result<File> {
+    let file = dir.open_or_create(FILE)?;
     if !is_whole(&file, bytes)? {
-        fill(path, &file, bytes, within, stop)?;
+        fill(dir, &file, bytes, within, stop)?;
     }
     file.sync_all()?;
     Ok(file)
@@ -125,9 +124,9 @@ fn is_whole(mut file: &File, bytes: u64) -> io::Result<bool> {
     }
 }
 
-fn fill(path: &Path, file: &File, bytes: u64, within: Duration, stop: &AtomicBool) -> io::Result<()> {
+fn fill(dir: &OpenDir, file: &File, bytes: u64, within: Duration, stop: &AtomicBool) -> io::Result<()> {
     file.set_len(0)?;
-    if !is_ample(path.parent().expect("the spare lies in a directory"), bytes)? {
+    if !is_ample(dir, bytes)? {
         return Err(io::ErrorKind::StorageFull.into());
     }
     let (mut at, began) = (0, Instant::now());
@@ -147,9 +146,15 @@ fn fill(path: &Path, file: &File, bytes: u64, within: Duration, stop: &AtomicBoo
 
 #[cfg(test)]
 mod tests {
+    use std::fs::OpenOptions;
     use std::os::unix::fs::FileExt;
+    use std::path::Path;
 
     use super::*;
+
+    fn spare_in(dir: &Path, bytes: u64) -> Spare {
+        Spare::new(Arc::new(OpenDir::open(dir).expect("open")), bytes)
+    }
 
     fn wait_for(spare: &mut Spare) -> Option<SpareFile> {
         spare.prepare(Duration::ZERO);
@@ -162,17 +167,17 @@ mod tests {
     #[test]
     fn it_is_zeros_of_full_size_and_is_made_once() {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut spare = Spare::new(dir.path(), 3_000_000);
+        let mut spare = spare_in(dir.path(), 3_000_000);
         assert!(spare.take().is_none());
-        let made = wait_for(&mut spare).expect("a spare");
-        assert!(std::fs::read(&made.path).expect("read") == vec![0; 3_000_000]);
+        wait_for(&mut spare).expect("a spare");
+        assert!(std::fs::read(dir.path().join(FILE)).expect("read") == vec![0; 3_000_000]);
         assert!(spare.take().is_none());
     }
 
     #[test]
     fn its_pieces_are_spread_over_the_given_time() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut spare, began) = (Spare::new(dir.path(), 4 * STEP), Instant::now());
+        let (mut spare, began) = (spare_in(dir.path(), 4 * STEP), Instant::now());
         spare.prepare(Duration::from_secs(3_600));
         assert!(!spare.is_wanted());
         assert!(wait_for(&mut spare).is_some() && began.elapsed() >= SPREAD);
@@ -181,9 +186,10 @@ mod tests {
     #[test]
     fn what_was_left_is_used_if_it_is_whole() {
         let dir = tempfile::tempdir().expect("a directory");
-        let path = wait_for(&mut Spare::new(dir.path(), 100_000)).expect("a spare").path;
+        let path = dir.path().join(FILE);
+        wait_for(&mut spare_in(dir.path(), 100_000)).expect("a spare");
         let before = std::fs::metadata(&path).and_then(|meta| meta.modified()).expect("the spare");
-        let again = wait_for(&mut Spare::new(dir.path(), 100_000)).expect("a spare");
+        let again = wait_for(&mut spare_in(dir.path(), 100_000)).expect("a spare");
         assert_eq!(again.file.metadata().and_then(|meta| meta.modified()).expect("the spare"), before);
 
         for damage in 0..3 {
@@ -193,24 +199,24 @@ mod tests {
                 1 => file.write_all_at(&[1], 99_999).expect("write"),
                 _ => file.set_len(99_999).expect("shorten"),
             }
-            let made = wait_for(&mut Spare::new(dir.path(), 100_000)).expect("a spare");
-            assert!(std::fs::read(&made.path).expect("read") == vec![0; 100_000], "damage {damage}");
+            wait_for(&mut spare_in(dir.path(), 100_000)).expect("a spare");
+            assert!(std::fs::read(&path).expect("read") == vec![0; 100_000], "damage {damage}");
         }
     }
 
     #[test]
     fn it_is_not_made_where_space_is_short_and_can_be_given_up() {
         let dir = tempfile::tempdir().expect("a directory");
-        let mut huge = Spare::new(dir.path(), 1 << 60);
+        let mut huge = spare_in(dir.path(), 1 << 60);
         huge.prepare(Duration::ZERO);
         let maker = huge.maker.take().expect("a thread");
         let error = maker.join().expect("no panic").expect_err("no disk is as large");
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
         assert!(!dir.path().join("spare").exists());
 
-        let mut spare = Spare::new(dir.path(), 5000);
+        let mut spare = spare_in(dir.path(), 5000);
         spare.ready = wait_for(&mut spare).map(|made| made.file);
-        assert!(spare.path.exists() && spare.give_up() && !spare.give_up());
+        assert!(dir.path().join(FILE).exists() && spare.give_up() && !spare.give_up());
         assert!(!dir.path().join("spare").exists());
     }
 }

@@ -7,15 +7,14 @@
 //! Each copy also says how far the log was durable when the vote was saved. Unlike the note in `durable`, this is
 //! synced: a log that ends before that point has lost entries, even if the note is lost, too.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::deleted::is_gone;
-use super::segment::sync_dir;
 use super::witness::Known;
 use super::{LogError, Vote};
+use crate::open_dir::OpenDir;
 
 const NAMES: [&str; 2] = ["vote-a", "vote-b"];
 const MAGIC: &[u8; 8] = b"ARESVOTE";
@@ -68,23 +67,23 @@ impl VoteFiles {
 
     /// Opens both copies, creates missing ones, and makes `vote` durable in both: what was read before may be in the
     /// page cache only.
-    pub(super) fn open(dir: &Path, vote: Option<Vote>, known: Known) -> Result<VoteFiles, LogError> {
+    pub(super) fn open(dir: &OpenDir, vote: Option<Vote>, known: Known) -> Result<VoteFiles, LogError> {
         let open = |name: &str| {
-            let path = dir.join(name);
-            let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
-            Ok((path.clone(), file.map_err(LogError::io("open", &path))?))
+            let path = dir.path.join(name);
+            let file = dir.open_or_create(name).map_err(LogError::io("open", &path))?;
+            Ok((path, file))
         };
         let files = VoteFiles { copies: [open(NAMES[0])?, open(NAMES[1])?] };
         files.save(vote, known)?;
-        sync_dir(dir).map_err(LogError::io("sync", dir))?;
+        dir.sync().map_err(LogError::io("sync", &dir.path))?;
         Ok(files)
     }
 
     /// Whether another program deleted, replaced or emptied a copy.
-    pub(super) fn is_gone(&self) -> bool {
-        self.copies
-            .iter()
-            .any(|(path, file)| is_gone(path, file) || file.metadata().is_ok_and(|meta| meta.len() < LEN as u64))
+    pub(super) fn is_gone(&self, dir: &OpenDir) -> bool {
+        NAMES.iter().zip(&self.copies).any(|(name, (_, file))| {
+            dir.has_lost(name, file) || file.metadata().is_ok_and(|meta| meta.len() < LEN as u64)
+        })
     }
 
     /// Saves the vote in both copies. `known`: the point up to which the log is certainly durable.

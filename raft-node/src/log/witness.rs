@@ -2,13 +2,14 @@
 //! next to nothing, and may be behind, but never ahead. With it, recovery tells a last segment that was cut short,
 //! damaged at its end, or lost from a write that never finished. Without a readable note only this check is missing.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::deleted::is_gone;
+use crate::open_dir::OpenDir;
 
+const FILE: &str = "durable";
 const MAGIC: &[u8; 8] = b"ARESSYNC";
 /// Version of the format: the date on which it was fixed.
 const VERSION: u32 = 20261125;
@@ -30,12 +31,8 @@ pub(super) struct Witness {
 }
 
 impl Witness {
-    fn path(dir: &Path) -> PathBuf {
-        dir.join("durable")
-    }
-
     pub(super) fn look(dir: &Path) -> Option<Known> {
-        let path = Witness::path(dir);
+        let path = dir.join(FILE);
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
@@ -51,14 +48,12 @@ impl Witness {
         known
     }
 
-    pub(super) fn open(dir: &Path) -> Witness {
-        let path = Witness::path(dir);
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path).ok();
-        Witness { path, file }
+    pub(super) fn open(dir: &OpenDir) -> Witness {
+        Witness { path: dir.path.join(FILE), file: dir.open_or_create(FILE).ok() }
     }
 
-    pub(super) fn is_gone(&self) -> bool {
-        self.file.as_ref().is_some_and(|file| is_gone(&self.path, file))
+    pub(super) fn is_gone(&self, dir: &OpenDir) -> bool {
+        self.file.as_ref().is_some_and(|file| dir.has_lost(FILE, file))
     }
 
     pub(super) fn note(&self, known: Known) {

@@ -14,9 +14,7 @@ mod by_hand;
 mod repair;
 
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -24,11 +22,11 @@ use std::time::{Duration, Instant};
 
 use planted::{Bug, planted};
 
-use super::deleted::{check_place, is_gone};
+use super::deleted::check_place;
 use super::frame::{Base, Frame, Kind};
 use super::recovery::Recovered;
 use super::reserve::Reserve;
-use super::segment::{Segment, sync_dir};
+use super::segment::{Segment, SegmentFile};
 use super::shared::{Request, Shared};
 use super::space::is_full;
 use super::spare::Spare;
@@ -36,6 +34,7 @@ use super::view::Place;
 use super::vote::VoteFiles;
 use super::witness::{Known, Witness};
 use super::{Done, EntryId, LogError, Options, Record, Vote};
+use crate::open_dir::OpenDir;
 
 #[cfg(feature = "simulated")]
 pub(crate) use by_hand::ByHand;
@@ -51,7 +50,6 @@ const SPARE_PACE: u64 = 32 << 20;
 const RETRY: Duration = Duration::from_millis(200);
 
 pub(super) struct Writer {
-    dir: PathBuf,
     options: Options,
     shared: Arc<Shared>,
     queue: Receiver<Request>,
@@ -78,8 +76,8 @@ pub(super) struct Writer {
     purged_since_sync: bool,
     #[cfg(feature = "simulated")]
     at_risk: super::cut::AtRisk,
-    /// The directory, locked.
-    lock: File,
+    /// Locked.
+    dir: Arc<OpenDir>,
 }
 
 enum Wait {
@@ -100,14 +98,9 @@ struct Disk {
 
 impl Writer {
     /// Continues from what recovery found.
-    pub(super) fn new(
-        dir: PathBuf,
-        options: Options,
-        shared: Arc<Shared>,
-        queue: Receiver<Request>,
-        recovered: Recovered,
-    ) -> Writer {
-        let Recovered { view, mut segments, votes, lock } = recovered;
+    pub(super) fn new(options: Options, shared: Arc<Shared>, queue: Receiver<Request>, recovered: Recovered) -> Writer {
+        let Recovered { view, mut segments, votes, dir } = recovered;
+        let dir = Arc::new(dir);
         let current = segments.pop_back().expect("recovery leaves a segment");
         let state = view.state();
         let disk = Disk {
@@ -118,8 +111,8 @@ impl Writer {
             truncations: view.truncations(),
         };
         let committed = view.committed;
-        let reserve = Reserve::new(&dir, options.reserve_bytes);
-        let spare = Spare::new(&dir, options.segment_bytes);
+        let reserve = Reserve::new(dir.clone(), options.reserve_bytes);
+        let spare = Spare::new(dir.clone(), options.segment_bytes);
         shared.begin(view);
         let witness = Witness::open(&dir);
         let recovered_len = current.len;
@@ -142,7 +135,6 @@ impl Writer {
             purged_since_sync: false,
             #[cfg(feature = "simulated")]
             at_risk: super::cut::AtRisk::behind(recovered_len),
-            lock,
             dir,
             options,
             shared,
@@ -359,7 +351,6 @@ impl Writer {
     fn write(&mut self) -> Result<(), LogError> {
         self.with_room(|it| it.try_write().map_err(LogError::io("write", &it.current.file.path)))?;
         if self.spare_is_due() && self.spare.is_wanted() {
-            check_place(&self.lock, &self.dir)?;
             // As long as the segment's first quarter took.
             self.spare.prepare(self.current_since.elapsed());
         }
@@ -429,22 +420,22 @@ impl Writer {
     fn create_next(&mut self) -> Result<Segment, LogError> {
         let number = self.current.file.number + 1;
         let base = Base { first: self.disk.first, last: self.disk.last };
-        check_place(&self.lock, &self.dir)?;
+        check_place(&self.dir)?;
         self.with_room(|it| {
-            let spare = it.spare.take().filter(|spare| !is_gone(&spare.path, &spare.file));
+            let spare = it.spare.take();
             let created = Segment::create(&it.dir, number, it.disk.purged, base, spare);
-            created.map_err(LogError::io("create a segment in", &it.dir))
+            created.map_err(LogError::io("create a segment in", &it.dir.path))
         })
     }
 
     /// Removes purged segments, oldest first, so that the others never have a gap.
     fn remove_purged_segments(&mut self) -> Result<(), LogError> {
         let purged = self.disk.purged.map(|id| id.index);
-        check_place(&self.lock, &self.dir)?;
+        check_place(&self.dir)?;
         let mut removed = false;
         while let Some(oldest) = self.closed.pop_front_if(|oldest| oldest.max_index <= purged) {
             let path = &oldest.file.path;
-            match std::fs::remove_file(path) {
+            match self.dir.remove(SegmentFile::name(oldest.file.number)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(LogError::io("remove", path)(error));
                 }
@@ -454,7 +445,7 @@ impl Writer {
             removed = true;
         }
         if removed {
-            sync_dir(&self.dir).map_err(LogError::io("sync", &self.dir))?;
+            self.dir.sync().map_err(LogError::io("sync", &self.dir.path))?;
         }
         Ok(())
     }
@@ -474,7 +465,7 @@ impl Writer {
     fn wait_for_space(&mut self) -> Result<(), LogError> {
         self.shared.disk_full(true);
         if self.reserve.give_up() | self.spare.give_up() {
-            tracing::warn!(path = %self.dir.display(), "the disk is full; the log's reserve is given up to finish its work");
+            tracing::warn!(path = %self.dir.path.display(), "the disk is full; the log's reserve is given up to finish its work");
             self.next_reserve_try = Instant::now() + RETRY;
             return Ok(());
         }

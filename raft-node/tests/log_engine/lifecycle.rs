@@ -1,5 +1,7 @@
 //! What the log does in its ordinary life: rolling, purging, reading what left RAM, refusing what does not follow.
 
+use rustix::fs::{CWD, RenameFlags, renameat_with};
+
 use super::*;
 
 #[test]
@@ -322,4 +324,22 @@ fn nothing_is_written_where_another_directory_lies() {
     wait_until(|| std::fs::remove_dir_all(&aside).is_ok());
     let why = why_it_stops(&log);
     assert!(why.contains("was deleted"), "{why}");
+}
+
+/// The log looks for its files all the time, so that most exchanges fall between its check of the directory and what it does next.
+#[test]
+fn a_directory_that_is_exchanged_during_a_look_stays_empty() {
+    let options = Options { segment_bytes: 4000, look_every: Duration::ZERO, ..quiet() };
+    for _ in 0..20 {
+        let root = tempfile::tempdir().expect("a directory");
+        let (dir, other) = (root.path().join("log"), root.path().join("other"));
+        std::fs::create_dir(&other).expect("made");
+        let log = open(&dir, &options);
+        append(&log, records(0..100, 1, 100));
+        renameat_with(CWD, &dir, CWD, &other, RenameFlags::EXCHANGE).expect("exchanged");
+        wait_until(|| log.truncate_after(log.reader().state().last, Box::new(drop)).is_err());
+        drop(log);
+        assert_eq!(std::fs::read_dir(&dir).expect("there").count(), 0);
+        assert_eq!(all(&open(&other, &options).reader()), records(0..100, 1, 100));
+    }
 }

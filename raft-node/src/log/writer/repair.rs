@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use super::Writer;
 use crate::log::LogError;
-use crate::log::deleted::{check_place, has_no_name, is_gone};
+use crate::log::deleted::{check_place, has_no_name};
 use crate::log::space::is_full;
 use crate::log::vote::VoteFiles;
 use crate::log::witness::Witness;
@@ -20,7 +20,7 @@ impl Writer {
             return Ok(());
         }
         self.next_look = now + self.options.look_every;
-        check_place(&self.lock, &self.dir)?;
+        check_place(&self.dir)?;
         match self.write_deleted_again() {
             // They are deleted again meanwhile, perhaps with the whole directory: the next look tells.
             Err(LogError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -39,10 +39,8 @@ impl Writer {
 
     fn write_deleted_again(&mut self) -> Result<(), LogError> {
         let mut names = Vec::new();
-        for segment in
-            self.closed.iter_mut().chain([&mut self.current]).filter(|it| is_gone(&it.file.path, &it.file.file))
-        {
-            let again = match segment.file.write_again() {
+        for segment in self.closed.iter_mut().chain([&mut self.current]).filter(|it| it.file.is_gone(&self.dir)) {
+            let again = match segment.file.write_again(&self.dir) {
                 Ok(again) => Arc::new(again),
                 // Tried again at the next look.
                 Err(error) if is_full(&error) => return Ok(()),
@@ -55,12 +53,12 @@ impl Writer {
             segment.file = again;
         }
         self.leave_emptied()?;
-        if self.votes.is_gone() {
+        if self.votes.is_gone(&self.dir) {
             let vote = self.shared.view().vote;
             self.votes = self.with_room(|it| VoteFiles::open(&it.dir, vote, it.durable()))?;
-            names.push(self.dir.join("vote"));
+            names.push(self.dir.path.join("vote"));
         }
-        if self.witness.is_gone() {
+        if self.witness.is_gone(&self.dir) {
             self.witness = Witness::open(&self.dir);
             self.note_durable();
         }

@@ -1,0 +1,112 @@
+//! A directory that a running replica holds open. Files are made, renamed and removed in this directory, whatever lies at its path by
+//! then: an operator may move it, or mount a file system over it, between any check of the path and the next call.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, Mode, OFlags, fstat, openat, renameat, statat, unlinkat};
+
+#[derive(Debug)]
+pub(crate) struct OpenDir {
+    /// Where it was opened. For messages.
+    pub path: PathBuf,
+    pub file: File,
+}
+
+impl OpenDir {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
+        Ok(Self { path: path.to_owned(), file: File::open(path)? })
+    }
+
+    /// Whether its path still leads to it.
+    pub(crate) fn is_in_place(&self) -> io::Result<bool> {
+        let (own, there) = (self.file.metadata()?, fs::metadata(&self.path)?);
+        Ok((own.dev(), own.ino()) == (there.dev(), there.ino()))
+    }
+
+    /// Whether the open file has lost this name: it was deleted, or another file took its place, as `sed -i` and rsync make one. If
+    /// that can't be determined, it counts as present.
+    pub(crate) fn has_lost(&self, name: &str, open: &File) -> bool {
+        match (statat(&self.file, name, AtFlags::empty()), fstat(open)) {
+            (Ok(there), Ok(own)) => (own.st_dev, own.st_ino) != (there.st_dev, there.st_ino),
+            (there, _) => there.is_err_and(|error| error == rustix::io::Errno::NOENT),
+        }
+    }
+
+    pub(crate) fn read(&self, name: &str) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        io::copy(&mut self.open_with(name, OFlags::RDONLY, Mode::empty())?, &mut bytes)?;
+        Ok(bytes)
+    }
+
+    /// Opens a file to read and write, with its content; makes it if it is missing.
+    pub(crate) fn open_or_create(&self, name: &str) -> io::Result<File> {
+        self.open_with(name, OFlags::RDWR | OFlags::CREATE, Mode::from(0o666))
+    }
+
+    /// Makes a file to read and write; fails if the name is taken.
+    pub(crate) fn create_new(&self, name: &str) -> io::Result<File> {
+        self.open_with(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, Mode::from(0o666))
+    }
+
+    /// Writes a file whole or not at all, readable by its owner alone.
+    pub(crate) fn write_private(&self, name: &Path, bytes: &[u8]) -> io::Result<()> {
+        let new = name.with_extension("new");
+        let _ = self.remove(&new);
+        let mut file = self.open_with(&new, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL, Mode::from(0o600))?;
+        file.write_all(bytes)?;
+        file.sync_all()?;
+        self.rename(&new, name)?;
+        self.sync()
+    }
+
+    pub(crate) fn rename(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> io::Result<()> {
+        Ok(renameat(&self.file, from.as_ref(), &self.file, to.as_ref())?)
+    }
+
+    pub(crate) fn remove(&self, name: impl AsRef<Path>) -> io::Result<()> {
+        Ok(unlinkat(&self.file, name.as_ref(), AtFlags::empty())?)
+    }
+
+    /// Makes created and removed names durable.
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+
+    fn open_with(&self, name: impl AsRef<Path>, flags: OFlags, mode: Mode) -> io::Result<File> {
+        Ok(openat(&self.file, name.as_ref(), flags | OFlags::CLOEXEC, mode)?.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_that_has_taken_its_path_is_left_alone() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (path, aside) = (root.path().join("dir"), root.path().join("aside"));
+        fs::create_dir(&path).expect("made");
+        let dir = OpenDir::open(&path).expect("open");
+        let first = dir.create_new("first").expect("made");
+        assert!(dir.is_in_place().expect("known"));
+
+        fs::rename(&path, &aside).expect("renamed");
+        fs::create_dir(&path).expect("made");
+        fs::write(path.join("first"), "not ours").expect("written");
+        assert!(!dir.is_in_place().expect("known") && !dir.has_lost("first", &first));
+        dir.open_or_create("second").expect("made");
+        dir.rename("second", "first").expect("renamed");
+        assert!(dir.has_lost("first", &first));
+        dir.remove("first").expect("removed");
+        assert!(dir.has_lost("first", &first));
+        dir.write_private(Path::new("third"), b"ours").expect("written");
+        assert_eq!(dir.read("third").expect("read"), b"ours");
+
+        assert_eq!(fs::read_dir(&path).expect("there").count(), 1);
+        assert_eq!(fs::read(path.join("first")).expect("read"), b"not ours");
+        assert_eq!(fs::metadata(aside.join("third")).expect("there").mode() & 0o777, 0o600);
+    }
+}
