@@ -477,6 +477,10 @@ impl World {
                     self.wish_after(2_000_000, Wish::Submit(n));
                 }
             }
+            // It was refused or lost for so long that the array whose tasks it follows has left memory.
+            Outcome::Rejected(no) if no.code == Code::DependencyUnknown && self.users.jobs[n].follows_in_vain() => {
+                self.users.jobs[n].gives_up = true;
+            }
             // No machine with its device has joined yet.
             Outcome::Rejected(no) if no.code == Code::NotFound => {
                 if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
@@ -591,6 +595,11 @@ impl Users {
 }
 
 impl Submission {
+    /// Whether it follows an array task by task, and is not known to be a job.
+    fn follows_in_vain(&self) -> bool {
+        self.job.is_none() && self.command.spec.after().iter().any(|after| after.kind == AfterKind::Corr)
+    }
+
     /// If it is an array it has these indexes, and each task waits for the one of its index.
     fn follow(&mut self, parent: JobId, ranges: Vec<(u32, u32)>) {
         let Some(terms) = self.command.spec.terms.as_mut() else { return };
