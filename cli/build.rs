@@ -34,7 +34,7 @@ fn has_default_linker() -> bool {
 fn script(layout: &str) -> Result<String, std::fmt::Error> {
     let mut sections = String::new();
     for symbol in layout.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
-        writeln!(sections, "*(.text.{symbol} .text.unlikely.{symbol})")?;
+        writeln!(sections, "*(.text.{symbol} .text.hot.{symbol} .text.unlikely.{symbol})")?;
     }
-    Ok(format!("SECTIONS {{ .text.brief : {{\n{sections}}} }} INSERT BEFORE .text;\n"))
+    Ok(format!("SECTIONS {{ .text.brief : {{\n{sections}}} .text.hot : {{ *(.text.hot.*) }} }} INSERT BEFORE .text;\n"))
 }

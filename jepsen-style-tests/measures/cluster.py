@@ -11,8 +11,9 @@ def say(**figure):
 
 
 def example(name):
-    """A program beside the binary."""
-    path = pathlib.Path(ARES).parent / "examples" / name
+    """A program beside the binary, or else of the release build."""
+    beside = pathlib.Path(ARES).parent / "examples" / name
+    path = beside if beside.exists() else ROOT / "target/release/examples" / name
     if not path.exists():
         sys.exit(f"{path} is missing: cargo build --release --workspace --bin ares --example {name}")
     return path
@@ -112,6 +113,12 @@ class Cluster:
     def kill(self, at):
         self.replicas[at].send_signal(signal.SIGKILL)
         self.replicas[at].wait()
+
+    def stop(self, processes):
+        for process in processes:
+            process.terminate()
+        for process in processes:
+            process.wait(timeout=60)
 
     def __enter__(self):
         return self
