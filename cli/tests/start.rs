@@ -3,7 +3,8 @@
 use std::fs;
 use std::io::Write;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use crate::cluster::{Cluster, Ran, Running, ares, run};
 use sha2::{Digest, Sha256};
@@ -260,6 +261,31 @@ fn a_run_whose_input_ends_with_its_agent_does_not_exit_with_0() {
         end(&mut cluster, "cores");
         cluster.agent("cores", &[]);
         running.ended().code(74).shows(&["one"]).says(&["ends early, after 4 bytes", "SUCCEEDED"]);
+    }
+}
+
+/// The input comes late, as of a program that computes first. Ares can't know whether the job wants it.
+#[test]
+fn a_run_tells_of_input_that_comes_after_its_agents_restart() {
+    let mut cluster = Cluster::with_machines();
+    for (round, end) in [Cluster::kill_agent, Cluster::stop_agent].into_iter().enumerate() {
+        let (reader, mut writer) = std::io::pipe().expect("a pipe");
+        let [runs, go, told] = ["runs", "go", "told"].map(|name| cluster.path(&format!("{name}{round}")));
+        let script = format!("touch '{}'; until [ -e '{}' ]; do sleep 0.1; done; wc -c", runs.display(), go.display());
+        let mut command = cluster.command(&["run", "--nodelist", "cores", "--", "sh", "-c", &script]);
+        command.stdin(reader).stdout(Stdio::null()).stderr(fs::File::create(&told).expect("a file"));
+        let mut running = command.spawn().expect("it starts");
+        cluster.until("the job runs", |_| runs.exists());
+        std::thread::sleep(Duration::from_millis(500));
+        end(&mut cluster, "cores");
+        cluster.agent("cores", &[]);
+        std::thread::sleep(Duration::from_millis(1_500));
+        writer.write_all(b"late\n").expect("it has room");
+        cluster.until("the warning", |_| {
+            fs::read_to_string(&told).is_ok_and(|told| told.contains("gets no input on cores"))
+        });
+        fs::write(&go, "").expect("a file");
+        assert!(running.wait().expect("it ends").success());
     }
 }
 

@@ -213,18 +213,19 @@ async fn send(client: &Client, job_id: u64, place: &Place, input: &Mutex<Input>)
                 place.permit = readable(client, job_id).await.ok().and_then(|job| job.permit);
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
-            // The job's processes, or the agent, have not started yet.
+            // The job's processes, or the agent, have not started yet, or have just ended.
             Code::NotFound | Code::Unavailable => tokio::time::sleep(Duration::from_millis(100)).await,
             code => {
                 // An attempt that ended before it read anything needs no input; this task then ends with the job.
                 tokio::time::sleep(Duration::from_secs(1)).await;
-                if is_waiting() {
-                    let why = match code {
-                        Code::Unimplemented => "its agent passes none on: it is of an earlier release".to_owned(),
-                        _ => status.message().to_owned(),
-                    };
-                    eprintln!("Job {job_id} gets no input on {}: {why}.", place.node);
+                while !is_waiting() {
+                    tokio::time::sleep(Duration::from_millis(200)).await;
                 }
+                let why = match code {
+                    Code::Unimplemented => "its agent passes none on: it is of an earlier release",
+                    _ => status.message(),
+                };
+                eprintln!("Job {job_id} gets no input on {}: {why}.", place.node);
                 return;
             }
         }
@@ -262,8 +263,7 @@ async fn attempt(
                     continue;
                 }
                 Some(Err(status)) => break Err(status),
-                None if sent.is_some() => break Err(tonic::Status::unavailable("its agent has stopped")),
-                None => break Ok(()),
+                None => break Err(tonic::Status::unavailable("its agent has stopped")),
             },
             data = input.after(sent.unwrap_or(0)), if is_asked => data.unwrap_or_else(|error| {
                 eprintln!("Standard input can't be read: {error}. The job's input ends here.");
@@ -343,9 +343,7 @@ mod tests {
                         _ => break,
                     }
                 }
-                if leaves > 0 {
-                    let _ = out.send(Ok(InputWanted { is_over: true, read: all.len() as u64 - leaves })).await;
-                }
+                let _ = out.send(Ok(InputWanted { is_over: true, read: all.len() as u64 - leaves })).await;
                 let _ = got.send((token, all)).await;
             });
             Ok(Response::new(ReceiverStream::new(wanted)))
