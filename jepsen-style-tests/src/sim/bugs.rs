@@ -89,7 +89,7 @@ pub fn in_federation(bug: Bug) -> bool {
 
 /// Whether hundreds of seeds may pass before one shows the bug.
 pub fn is_rare(bug: Bug) -> bool {
-    matches!(bug, Bug::NoMargin | Bug::AckAfterEnd | Bug::AckWithoutQuorum)
+    matches!(bug, Bug::NoMargin | Bug::AckAfterEnd)
 }
 
 /// What the seeds with one bug showed.
