@@ -163,6 +163,13 @@ async fn feed(client: &Client, job_id: u64, input: Input) {
                 }
                 return;
             }
+            // The job may wait long for its next attempt, and the last one's agent is not asked meanwhile.
+            if job.token != last
+                && !is_open.load(Ordering::Acquire)
+                && job.attempts.iter().any(|over| over.token == last)
+            {
+                sending = None;
+            }
             let Some(part) = job.parts.iter().find(|part| part.first_rank == 0) else { continue };
             if job.token == 0 || job.token == last {
                 continue;
