@@ -40,7 +40,8 @@ def hq_per_s(program, count, cluster):
     """HyperQueue's own command, with a server and a worker for this round: no journal, and no files for output."""
     hq = [program, "--server-dir", tempfile.mkdtemp(dir=cluster.dir)]
     quiet = {"cwd": cluster.dir, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
-    run = lambda *args: subprocess.run([*hq, *args], check=True, timeout=600, **quiet)
+    # With a timeout of its own, Python would look for the end only every 50 ms.
+    run = lambda *args: subprocess.run(["timeout", "600", *hq, *args], check=True, **quiet)
     daemons = [subprocess.Popen([*hq, "server", "start", "--host", "127.0.0.1"], **quiet)]
     try:
         cluster.until(lambda: run("server", "info"), "the server of hq")
