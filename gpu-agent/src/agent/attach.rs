@@ -104,7 +104,7 @@ pub fn attach_all(site: &Site, fence: &mut Fence, cpus: &mut Cpus, core: &mut Co
     let told_again = tokens.len().saturating_sub(FINISHED_KEPT);
     for (at, token) in tokens.into_iter().enumerate() {
         let live = fence.content.live.get(&token).cloned();
-        let is_over = at < told_again || site.found == Found::Intact && site.attempts.is_half_made(token);
+        let is_over = at < told_again || site.found == Found::Intact && site.attempts.has_no_record(token);
         if is_over && live.is_none() && !site.attempts.may_run(token) {
             // The leader has this end, and is told no more of it.
             sum.settled.push(token);

@@ -178,14 +178,10 @@ impl Attempts {
         Ok(tokens)
     }
 
-    /// Whether the attempt has neither a record nor a rank, as after an agent that was killed while it made the directory.
-    pub fn is_half_made(&self, token: u64) -> bool {
-        let is_other = |entry: io::Result<fs::DirEntry>| {
-            entry.is_ok_and(|entry| {
-                entry.file_name().to_str().is_some_and(|name| name != PART && name.parse::<u32>().is_err())
-            })
-        };
-        fs::read_dir(self.dir(token)).is_ok_and(|mut entries| entries.all(is_other))
+    /// Whether the attempt's record is missing or damaged, as after a power cut soon after its start, or an agent that was killed while it
+    /// made the directory.
+    pub fn has_no_record(&self, token: u64) -> bool {
+        self.kept(token).is_err_and(|error| is_gone(&error) || is_damaged(&error))
     }
 
     /// Whether a shim of this attempt may be alive.
@@ -360,13 +356,16 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_without_record_and_rank_is_half_made() {
+    fn a_record_that_is_empty_is_none_and_one_that_can_not_be_read_may_be_one() {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
-        fs::create_dir_all(attempts.work(1)).unwrap();
-        assert!(attempts.is_half_made(1) && !attempts.is_half_made(2));
-        attempts.make_rank(1, 0, None).unwrap();
-        assert!(!attempts.is_half_made(1));
+        for token in 1..=2 {
+            attempts.make(token, &Kept::of(&DesiredLease::default(), 0, true, "", Containment::Weak), None).unwrap();
+        }
+        fs::write(attempts.dir(2).join(PART), "").unwrap();
+        fs::create_dir_all(attempts.work(3)).unwrap();
+        fs::create_dir_all(attempts.dir(4).join(PART)).unwrap();
+        assert_eq!([1, 2, 3, 4].map(|token| attempts.has_no_record(token)), [false, true, true, false]);
     }
 
     #[test]

@@ -24,6 +24,7 @@ tests![
     agent_and_shims_killed_without_namespaces_is_dead_once_seen_so,
     agent_and_shims_killed_under_a_control_group_is_dead_once_seen_so,
     an_attempt_left_alone_is_looked_at_again_without_a_restart,
+    an_attempt_that_is_over_is_cleared_away_although_a_power_cut_has_emptied_its_record,
     an_attempt_whose_records_are_damaged_runs_on_and_keeps_its_lease,
     records_that_can_not_be_opened_at_a_restart_cost_no_job,
     an_agent_without_descriptors_gives_nothing_up,
@@ -238,6 +239,21 @@ async fn an_attempt_left_alone_is_looked_at_again_without_a_restart() {
     // The disk came back, say.
     std::fs::write(of_714.join("part"), known).unwrap();
     assert_eq!(leader.registered(3).await.dead, vec![714]);
+}
+
+async fn an_attempt_that_is_over_is_cleared_away_although_a_power_cut_has_emptied_its_record() {
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1");
+    run(&mut site, &leader, lease(139), "exit 0").await;
+    leader.exits(139).await;
+    let fence = site.dir.path().join("fence");
+    until("the fence file has dropped it", || std::fs::read_to_string(&fence).unwrap().contains(r#""live":{}"#)).await;
+    site.kill_agent();
+    let dir = site.dir.path().join("attempts/139");
+    std::fs::write(dir.join("part"), "").unwrap();
+    let mut site = site.and(&["keep=50"]);
+    site.start(&leader.addr);
+    until("its output is removed", || !dir.exists()).await;
 }
 
 async fn an_attempt_whose_records_are_damaged_runs_on_and_keeps_its_lease() {
