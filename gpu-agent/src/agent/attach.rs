@@ -260,11 +260,12 @@ fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
     Ok(Some(part))
 }
 
-/// Waits for the shim's `pid` file: the lock is held from before the shim's process is made, the file follows a little
-/// later.
+/// Waits for the shim's `pid` file and control page: the lock is held from before the shim's process is made, and they may follow a
+/// little later.
 fn await_shim(dir: &Path) {
     let began = Instant::now();
-    let unknown = || is_held(dir) && !dir.join(record::PID).exists() && !dir.join(record::EXIT).exists();
+    let has = |name| dir.join(name).metadata().is_ok_and(|file| file.len() > 0);
+    let unknown = || is_held(dir) && !(has(record::PID) && has(record::CONTROL) || has(record::EXIT));
     while unknown() && began.elapsed() < SHIM_APPEARS {
         std::thread::sleep(Duration::from_millis(2));
     }

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use super::Error;
 use super::attempts::Attempts;
 use super::fence::keep_spare;
 use super::files::Files;
@@ -18,6 +17,7 @@ use super::launcher::Order;
 use super::logs::minute;
 use super::retention::{DAY_MS, Old, Why, aged, spare};
 use super::writer::Writer;
+use super::{Error, journals};
 use crate::clock::{boot_ms, wall_ms};
 use crate::shim::space::{Lack, Space};
 
@@ -65,6 +65,13 @@ impl Disk {
             changed.notify_one();
         }
     }
+}
+
+/// An attempt whose end the leader has acknowledged.
+pub struct Settled {
+    pub token: u64,
+    /// Known of one that this agent has begun: it counts as ended now. Otherwise its records are read.
+    pub job_id: Option<u64>,
 }
 
 pub struct Caretaker {
@@ -149,17 +156,13 @@ impl Caretaker {
     }
 
     /// Runs until the launcher, which reports ended attempts, is gone.
-    pub fn run(mut self, ended: Receiver<Vec<u64>>) {
+    pub fn run(mut self, ended: Receiver<Vec<Settled>>) {
         let every = EVERY.min(self.keep).max(Duration::from_millis(50));
         let mut looked: Option<Instant> = None;
         loop {
             let wait = looked.map_or(Duration::ZERO, |at| every.saturating_sub(at.elapsed()));
             match ended.recv_timeout(wait) {
-                Ok(tokens) => {
-                    for token in tokens {
-                        self.learn(token);
-                    }
-                }
+                Ok(attempts) => attempts.iter().for_each(|attempt| self.learn(attempt)),
                 Err(RecvTimeoutError::Timeout) => {
                     self.look();
                     looked = Some(Instant::now());
@@ -170,8 +173,10 @@ impl Caretaker {
     }
 
     /// Registers an ended attempt for removal. An attempt that was never started has no directory.
-    fn learn(&mut self, token: u64) {
-        match self.attempts.old(token) {
+    fn learn(&mut self, &Settled { token, job_id }: &Settled) {
+        match job_id
+            .map_or_else(|| self.attempts.old(token), |job_id| Ok(Old { job_id, ended_ms: wall_ms(), bytes: None }))
+        {
             Ok(old) => {
                 self.old.insert(token, old);
             }
@@ -198,6 +203,7 @@ impl Caretaker {
         if self.files.refuses().is_some() {
             return;
         }
+        journals::tidy(&self.attempts, |token| self.old.contains_key(&token));
         if steady_ms >= keep_ms.min(DAY_MS)
             && let Some(running) = self.running()
         {

@@ -227,11 +227,17 @@ impl Core {
     }
 
     pub fn step(&mut self, event: Event, now: u64) -> Vec<Action> {
+        self.steps([event], now)
+    }
+
+    /// Takes in all these events, and then looks once at what follows from them.
+    pub fn steps(&mut self, events: impl IntoIterator<Item = Event>, now: u64) -> Vec<Action> {
         let mut actions = Vec::new();
-        if self.over {
-            return actions;
+        for event in events {
+            if !self.over {
+                self.take(event, now, &mut actions);
+            }
         }
-        self.take(event, now, &mut actions);
         if self.over {
             return actions;
         }

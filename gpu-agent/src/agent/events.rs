@@ -117,6 +117,16 @@ pub enum Event {
     },
 }
 
+impl Event {
+    /// The attempt, if this is news of its ranks.
+    pub fn of_ranks(&self) -> Option<u64> {
+        match self {
+            Self::Rank { token, .. } | Self::Launched { token, .. } => Some(*token),
+            _ => None,
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     Register(Listing),

@@ -4,10 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::mpsc::RecvTimeoutError;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use proto::{Client, Members, v1};
@@ -17,7 +16,10 @@ use trust::{Ca, Holder, Key, Pass};
 
 use super::access::Access;
 use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount};
+use super::arrivals::{Arrivals, Ordered, failure, in_background};
 use super::attempts::{Attempts, Kept};
+use super::briefs::Briefs;
+use super::caretaker::Settled;
 use super::containers::lock_in;
 use super::core::{Event, Launch};
 use super::cpus::Cpus;
@@ -30,16 +32,14 @@ use super::files::Files;
 use super::forker::Forker;
 use super::identity::{Joined, Membership};
 use super::input::Inputs;
-use super::part::Rank;
 use super::ports::Ports;
-use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
-use super::spawn::{Fault, Prepared, Started, spawn};
-use super::staying::{Line, Staying};
+use super::spawn::{Fault, Makers, Prepared, Started, spawn};
+use super::staying::Staying;
 use super::{Error, attached, program, unheard, unseen};
-use crate::shim::control::{Control, Phase};
+use crate::shim::brief::Task;
 use crate::shim::descriptors;
 use crate::shim::inside::DEVICES;
-use crate::shim::record::{self, Containment, Inside, Mount, Outcome, Spec, User, Warning};
+use crate::shim::record::{Containment, Inside, Mount, Spec, User, Warning};
 use crate::shim::space::Space;
 
 /// How long no order comes before the fence file drops the attempts that are over. Until then a killed agent leaves them as if
@@ -123,7 +123,8 @@ pub struct Launcher {
     pub former: Option<File>,
     pub attempts: Attempts,
     pub inputs: Inputs,
-    pub shims: Shims,
+    pub arrivals: Arrivals,
+    pub briefs: Briefs,
     pub cpus: Cpus,
     pub ports: Arc<Mutex<Ports>>,
     pub events: UnboundedSender<Event>,
@@ -131,7 +132,7 @@ pub struct Launcher {
     /// MASTER_PORT of each attempt that is not forgotten yet.
     pub ports_of: BTreeMap<u64, u32>,
     /// Reports attempts whose end the leader has acknowledged to the caretaker.
-    pub ended: mpsc::Sender<Vec<u64>>,
+    pub ended: mpsc::Sender<Vec<Settled>>,
     pub files: Files,
     pub membership: Membership,
     /// Reports an error for which the agent must exit.
@@ -148,12 +149,13 @@ impl Launcher {
                 Order::Launch { mut set, mut launches } => {
                     next = gather(&orders, &mut set, &mut launches);
                     self.launch(set, launches);
+                    self.briefs.leave();
                     self.free_former();
                 }
                 Order::Forget(tokens) => {
                     // This order first comes with the answer to a registration, which has told of the gaps.
                     is_behind |= std::mem::take(&mut self.fence.content.has_gaps) || !tokens.is_empty();
-                    self.forget(tokens);
+                    self.forget(&tokens);
                     if self.expected.is_empty() {
                         self.free_former();
                     }
@@ -241,8 +243,8 @@ impl Launcher {
 
     fn free_former(&mut self) {
         if let Some(former) = self.former.take() {
-            let _under_way = self.files.begin("writing the fence file", &self.fence.dir);
-            drop(former);
+            let under_way = self.files.begin("writing the fence file", &self.fence.dir);
+            in_background(&self.runtime, move || drop((former, under_way)));
         }
     }
 
@@ -344,13 +346,14 @@ impl Launcher {
             self.runtime.spawn(self.inputs.clone().close_unclaimed(token));
         }
         self.ports_of.insert(token, port);
-        let makers = (&self.setup.forker, &self.setup.staying);
-        self.await_shims(
-            token,
-            port,
-            lease.first_rank,
-            spawn(makers, &launch.body.user, orders, input, &lease.gpu_uuids),
-        );
+        let attempt = Ordered { token, port, first_rank: lease.first_rank };
+        let makers = Makers { forker: &self.setup.forker, staying: &self.setup.staying, files: &self.files };
+        self.briefs.look(!self.setup.staying.has_free(&launch.body.user));
+        let mut children = spawn(makers, &launch.body.user, orders, input, &lease.gpu_uuids);
+        match children.pop_if(|child| matches!(child, Ok(Started::Brief(_)))) {
+            Some(Ok(Started::Brief(line))) => self.briefs.add(attempt, line),
+            _ => self.arrivals.await_shims(attempt, children),
+        }
         Ok(())
     }
 
@@ -455,9 +458,9 @@ impl Launcher {
         };
         let owner = user.filter(|_| setup.accounts.are_apart());
         let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
-        Control::create(&dir.join(record::CONTROL), launch.deadline, launch.open)
-            .map_err(Fault::node("control page"))?;
-        Ok(Prepared { dir, lock, spec })
+        let task = Task { array: lease.array_job_id, token, rank, deadline: launch.deadline };
+        let task = Some(task).filter(|task| task.array != 0 && launch.open && lease.ranks == 1);
+        Ok(Prepared { dir, lock, spec, page: (launch.deadline, launch.open), task })
     }
 
     fn inside(&self, token: u64, root: &Root, body: &v1::JobBody) -> Inside {
@@ -476,45 +479,6 @@ impl Launcher {
         }
     }
 
-    /// Waits until each rank runs, waits at the barrier, or has failed.
-    fn await_shims(&self, token: u64, port: u32, first_rank: u32, children: Vec<Result<Started, Fault>>) {
-        let (shims, events, runtime) = (self.shims.clone(), self.events.clone(), self.runtime.clone());
-        let (attempts, containment) = (self.attempts.clone(), self.setup.containment.clone());
-        in_background(&self.runtime, move || {
-            let _inside = runtime.enter();
-            let mut ranks = Vec::new();
-            for (local, child) in children.into_iter().enumerate() {
-                let number = first_rank + local as u32;
-                let dir = attempts.rank_dir(token, number);
-                let contained = containment.of_rank(token, number);
-                let rank = match child {
-                    Ok(child) => {
-                        let (ended, line) = child.wait();
-                        Ok(match attach(&shims, (token, local as u32), &dir, &contained, line) {
-                            Rank::Vanished => {
-                                // The shim may have started its rank before it died, so the rank counts as dead only
-                                // once a search finds no process.
-                                let began = std::time::Instant::now();
-                                while shims.sweep(token, &contained, &dir).is_err() {
-                                    std::thread::sleep(sweep_pause(began));
-                                }
-                                let control = Control::open(&dir.join(record::CONTROL));
-                                match control.is_ok_and(|control| control.phase() == Phase::Started) {
-                                    true => Rank::Vanished,
-                                    false => failure(Fault { node: true, why: format!("the shim ended{ended}") }),
-                                }
-                            }
-                            rank => rank,
-                        })
-                    }
-                    Err(fault) => Err(fault),
-                };
-                ranks.push(rank.unwrap_or_else(failure));
-            }
-            let _ = events.send(Event::Launched { token, port, ranks });
-        });
-    }
-
     fn failed(&self, lease: &v1::DesiredLease, fault: Fault) {
         let ranks = vec![failure(fault); lease.ranks as usize];
         let _ = self.events.send(Event::Launched { token: lease.token, port: 0, ranks });
@@ -522,8 +486,13 @@ impl Launcher {
 
     /// Drops settled attempts. The fence file is written with the next start, or soon; after a crash before that, their ends
     /// are only reported again.
-    fn forget(&mut self, tokens: Vec<u64>) {
-        for token in &tokens {
+    fn forget(&mut self, tokens: &[u64]) {
+        let settled = |token: &u64| {
+            let live = self.fence.content.live.get(token).filter(|_| self.ports_of.contains_key(token));
+            Settled { token: *token, job_id: live.map(|live| live.job_id) }
+        };
+        let settled = tokens.iter().map(settled).collect();
+        for token in tokens {
             self.fence.forget(*token);
             self.expected.remove(token);
             self.inputs.forget(*token);
@@ -531,7 +500,7 @@ impl Launcher {
             self.ports_of.remove(token);
             self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).free(*token);
         }
-        let _ = self.ended.send(tokens);
+        let _ = self.ended.send(settled);
     }
 }
 
@@ -547,42 +516,4 @@ fn gather(orders: &mpsc::Receiver<Order>, set: &mut (u32, u64), launches: &mut V
         }
     }
     None
-}
-
-/// Repeats until the shim's state is known: until then its rank may run.
-fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment, mut line: Option<Line>) -> Rank {
-    if let Some(Ok(outcome)) = line.as_ref().map(Line::hear) {
-        return Rank::Ended(outcome);
-    }
-    let began = std::time::Instant::now();
-    loop {
-        match shims.attach(key, dir, containment.clone(), &mut line) {
-            Ok(rank) => return rank,
-            // On a busy machine it may still be on its way.
-            Err(_) if began.elapsed() < LOOK_AGAIN * 5 => std::thread::sleep(sweep_pause(began)),
-            Err(error) => {
-                tracing::error!(token = key.0, rank = key.1, %error, "what a new shim does can't be looked at");
-                std::thread::sleep(LOOK_AGAIN);
-            }
-        }
-    }
-}
-
-/// Runs `work` on a thread of the runtime. A machine that is out of memory or processes may have none to give, and the
-/// runtime panics: then `work` runs here.
-fn in_background(runtime: &Handle, work: impl FnOnce() + Send + 'static) {
-    let work = Arc::new(Mutex::new(Some(work)));
-    let run = move || {
-        // In a statement of its own, so that the lock is free while the work runs.
-        let work = work.lock().unwrap_or_else(PoisonError::into_inner).take();
-        work.into_iter().for_each(|work| work());
-    };
-    let there = run.clone();
-    if catch_unwind(AssertUnwindSafe(|| runtime.spawn_blocking(there))).is_err() {
-        run();
-    }
-}
-
-fn failure(fault: Fault) -> Rank {
-    Rank::Ended(Outcome::LaunchFailed { node_fault: fault.node, in_vain: false, why: fault.why })
 }

@@ -93,19 +93,16 @@ pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<Lef
             }
             () = tokio::time::sleep(wait) => Some(Event::Tick),
         };
-        let Some(event) = event else { continue };
-        if !agent.note(&event)? {
+        let events = agent.gather(event)?;
+        if events.is_empty() {
             continue;
         }
-        let news_of = match event {
-            Event::Rank { token, .. } | Event::Launched { token, .. } => Some(token),
-            _ => None,
-        };
-        if news_of.is_some() {
+        let news_of: Vec<u64> = events.iter().filter_map(Event::of_ranks).collect();
+        if !news_of.is_empty() {
             // An error of its GPU may be why it ended, and then excuses it.
             agent.take_health();
         }
-        let actions = agent.core.step(event, boot_ms());
+        let actions = agent.core.steps(events, boot_ms());
         news_of.into_iter().for_each(|token| agent.follow(token));
         for action in actions {
             if let Some(left) = agent.act(action)? {
@@ -218,6 +215,18 @@ struct Agent {
 }
 
 impl Agent {
+    /// The events for the core's next step: this one, and after news of ranks those that wait already.
+    fn gather(&mut self, mut next: Option<Event>) -> Result<Vec<Event>, Error> {
+        let mut events = Vec::new();
+        while let Some(event) = next {
+            next = event.of_ranks().and_then(|_| self.inbox.events.try_recv().ok());
+            if self.note(&event)? {
+                events.push(event);
+            }
+        }
+        Ok(events)
+    }
+
     /// Updates the shell's own state for an event. False = the event is sent again once that state is on disk.
     fn note(&mut self, event: &Event) -> Result<bool, Error> {
         match event {

@@ -142,7 +142,7 @@ impl Shims {
 
     async fn watch(self, key: Key, shim: Arc<Shim>) {
         let rank = tokio::select! {
-            Some(outcome) = OptionFuture::from(shim.line.as_ref().map(Line::outcome)) => Rank::Ended(outcome),
+            Some(Some(outcome)) = OptionFuture::from(shim.line.as_ref().map(Line::outcome)) => Rank::Ended(outcome),
             rank = self.end(key, &shim) => rank,
         };
         let told = Event::Rank { token: key.0, local: key.1, rank };

@@ -1,6 +1,7 @@
 //! Starts the shims of an attempt: by one that has stayed, by the agent's forker, or else as a new process of the program. Locks are passed on held, so
 //! that a rank's lock is never free between here and the end of its shim.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -12,20 +13,48 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::pipe::{PipeFlags, pipe_with};
 
+use super::files::Files;
 use super::forker::Forker;
 use super::neighbours;
 use super::staying::{Line, Staying};
+use crate::shim::brief::Task;
 use crate::shim::forker::Request;
 use crate::shim::order::wait_until_ready;
-use crate::shim::record::{Containment, Spec};
+use crate::shim::record::{self, Containment, Spec};
 use crate::shim::stay::may_stay;
 use crate::shim::together::TOGETHER;
+
+/// What it takes to start shims.
+#[derive(Clone, Copy)]
+pub struct Makers<'a> {
+    pub forker: &'a Forker,
+    pub staying: &'a Staying,
+    pub files: &'a Files,
+}
 
 /// A rank's directory, its held lock, and the order to its shim.
 pub struct Prepared {
     pub dir: PathBuf,
     pub lock: File,
     pub spec: Spec,
+    /// For the control page: the first deadline, and whether the barrier is open.
+    pub page: (u64, bool),
+    /// Of a task of an array that waits at no barrier.
+    pub task: Option<Task>,
+}
+
+impl Prepared {
+    fn furnish(self, files: &Files) -> Result<Self, Fault> {
+        let _under_way = files.begin("making an attempt's directory", &self.dir);
+        record::furnish(&self.dir, self.page.0, self.page.1).map_err(Fault::node("rank's directory"))?;
+        Ok(self)
+    }
+
+    /// `None` = it is too large.
+    fn packet(&self, gpus: &str, task: Option<Task>) -> Option<Vec<u8>> {
+        let spec = Box::new(Cow::Borrowed(&self.spec));
+        Request::Shim { dir: self.dir.clone(), gpus: gpus.to_owned(), spec, task }.packet()
+    }
 }
 
 /// Why an attempt was not started. `node`: the machine is at fault, not the job.
@@ -43,6 +72,8 @@ impl Fault {
 pub enum Started {
     /// The shim closes this pipe once it is ready.
     Forked(OwnedFd, Forker, Option<Line>),
+    /// By the [short way](crate::shim::brief): the shim tells nothing of the start.
+    Brief(Line),
     /// The process that starts a rank's shim, or the shims of several ranks. It ends once they are ready.
     Run(Arc<Mutex<Child>>),
 }
@@ -60,6 +91,7 @@ impl Started {
                 }
                 (" without a record".to_owned(), line)
             }
+            Self::Brief(line) => (" without a record".to_owned(), Some(line)),
             Self::Run(child) => (format!(": {:?}", child.lock().unwrap_or_else(PoisonError::into_inner).wait()), None),
         }
     }
@@ -67,7 +99,7 @@ impl Started {
 
 /// Starts one shim for each rank. `input` is for the first rank; `user`: the owner of the job.
 pub fn spawn(
-    (forker, staying): (&Forker, &Staying),
+    makers: Makers<'_>,
     user: &str,
     orders: Vec<Result<Prepared, Fault>>,
     mut input: Option<OwnedFd>,
@@ -76,11 +108,12 @@ pub fn spawn(
     let gpus = neighbours::argument(gpus);
     let has_namespace = |order: &Prepared| matches!(order.spec.containment, Containment::PidNamespace { .. });
     if orders.len() > 1 && orders.iter().flatten().any(has_namespace) {
-        return together(command(forker, input), orders, gpus);
+        let orders = orders.into_iter().map(|order| order?.furnish(makers.files)).collect();
+        return together(command(makers.forker, input), orders, gpus);
     }
     let each = |order: Result<Prepared, Fault>| {
         let input = input.take();
-        alone((forker, staying), user, order?, input, &gpus)
+        alone(makers, user, order?, input, &gpus)
     };
     orders.into_iter().map(each).collect()
 }
@@ -93,27 +126,36 @@ fn command(forker: &Forker, input: Option<OwnedFd>) -> Command {
 }
 
 fn alone(
-    (forker, staying): (&Forker, &Staying),
+    Makers { forker, staying, files }: Makers<'_>,
     user: &str,
     order: Prepared,
     input: Option<OwnedFd>,
     gpus: &str,
 ) -> Result<Started, Fault> {
-    let Prepared { dir, lock, spec } = order;
-    let (ready, told) =
-        pipe_with(PipeFlags::CLOEXEC).map_err(|errno| Fault::node("starting the shim")(errno.into()))?;
-    let request = Request::Shim { dir: dir.clone(), gpus: gpus.to_owned(), spec: Box::new(spec.clone()) };
-    if let Some(packet) = request.packet() {
-        let (files, staying) = ([lock.as_fd(), told.as_fd()], may_stay(&spec).then_some(staying));
-        if let Some(line) = staying.and_then(|staying| staying.give(user, &packet, &files)) {
+    let (array, staying) = (order.task.map(|task| task.array), may_stay(&order.spec).then_some(staying));
+    let mut lines = std::iter::from_fn(|| staying?.take(user, array)).peekable();
+    if let Some(task) = order.task.filter(|task| task.may_be_brief(&order.spec)) {
+        while let Some(line) = lines.next_if(Line::follows_brief) {
+            if order.packet(gpus, Some(task)).is_some_and(|packet| line.order(&packet, &[order.lock.as_fd()])) {
+                return Ok(Started::Brief(line));
+            }
+        }
+    }
+    let order = order.furnish(files)?;
+    if let Some(packet) = order.packet(gpus, None) {
+        let (ready, told) =
+            pipe_with(PipeFlags::CLOEXEC).map_err(|errno| Fault::node("starting the shim")(errno.into()))?;
+        let files = [order.lock.as_fd(), told.as_fd()];
+        if let Some(line) = lines.find(|line| line.order(&packet, &files)) {
             return Ok(Started::Forked(ready, forker.clone(), Some(line)));
         }
-        let (line, theirs) = staying.and_then(|staying| staying.open(user)).unzip();
+        let (line, theirs) = staying.and_then(|staying| staying.open(user, array)).unzip();
         let files: Vec<_> = files.into_iter().chain(input.as_ref().or(theirs.as_ref()).map(AsFd::as_fd)).collect();
         if forker.ask(&packet, &files) {
             return Ok(Started::Forked(ready, forker.clone(), line));
         }
     }
+    let Prepared { dir, lock, spec, .. } = order;
     spec.write(&dir).map_err(Fault::node("shim's order"))?;
     let child = command(forker, input).arg(&dir).arg(gpus).stdin(lock).spawn();
     Ok(Started::Run(Arc::new(Mutex::new(child.map_err(Fault::node("starting the shim"))?))))
@@ -124,7 +166,7 @@ fn together(mut command: Command, orders: Vec<Result<Prepared, Fault>>, gpus: St
     command.arg(TOGETHER).stdin(Stdio::null());
     let mut locks = Vec::new();
     let mut add = |order: Result<Prepared, Fault>| {
-        let Prepared { dir, lock, spec } = order?;
+        let Prepared { dir, lock, spec, .. } = order?;
         spec.write(&dir).map_err(Fault::node("shim's order"))?;
         command.arg(lock.as_raw_fd().to_string()).arg(dir);
         locks.push(lock);

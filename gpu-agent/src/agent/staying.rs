@@ -1,9 +1,9 @@
 //! The agent's end of [shims that stay](crate::shim::stay) for the next rank of their user.
 
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, recv, socketpair};
 use tokio::io::Interest;
@@ -11,6 +11,7 @@ use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
 
 use super::forker::send;
+use crate::shim::brief::BRIEF;
 use crate::shim::record::Outcome;
 use crate::shim::stay::{Mounts, STAYS};
 
@@ -36,9 +37,11 @@ struct State {
 }
 
 struct Link {
-    socket: AsyncFd<OwnedFd>,
+    socket: OwnedFd,
     user: String,
     generation: u64,
+    /// The array of its last rank, if that was a task and [brief](crate::shim::brief).
+    brief_in: Option<u64>,
 }
 
 /// The line to a shim that has a rank. Once the shim has told the rank's end, dropping this lets it have the next one: so keep it for as
@@ -46,6 +49,9 @@ struct Link {
 pub struct Line {
     /// `None` only within the drop.
     link: Option<Link>,
+    /// That of its rank, if that is a task.
+    array: Option<u64>,
+    taken: Instant,
     told: Mutex<Option<Outcome>>,
     staying: Staying,
 }
@@ -56,31 +62,29 @@ impl Staying {
         Self { state: Arc::new(Mutex::new(state)), runtime }
     }
 
-    /// Gives an order to a shim that has had a job of this user. `None` = none has got it.
-    pub fn give(&self, user: &str, packet: &[u8], files: &[BorrowedFd<'_>]) -> Option<Line> {
+    /// The line of a shim that waits for a job of this user, which may be a task of that array. `None` = none waits.
+    pub fn take(&self, user: &str, array: Option<u64>) -> Option<Line> {
         let mut state = self.lock();
         // A shim has a copy of them, which not every change reaches.
         if state.mounts.as_ref()?.have_changed() {
             state.renew();
         }
-        loop {
-            let at = state.free.iter().rposition(|(_, link)| link.user == user)?;
-            let (_, link) = state.free.remove(at);
-            if send(link.socket.get_ref(), packet, files).is_ok() {
-                return Some(self.line(link));
-            }
-        }
+        let of_user = state.free.iter().enumerate().filter(|(_, (_, link))| link.user == user);
+        let (at, _) = of_user.max_by_key(|(_, (_, link))| link.brief_in == array)?;
+        let (_, link) = state.free.remove(at);
+        Some(self.line(link, array))
+    }
+
+    pub fn has_free(&self, user: &str) -> bool {
+        self.lock().free.iter().any(|(_, link)| link.user == user)
     }
 
     /// A line for a new shim, with the shim's end.
-    pub fn open(&self, user: &str) -> Option<(Line, OwnedFd)> {
+    pub fn open(&self, user: &str, array: Option<u64>) -> Option<(Line, OwnedFd)> {
         let generation = Some(self.lock()).filter(|state| state.mounts.is_some())?.generation;
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).ok()?;
-        let _inside = self.runtime.enter();
-        // SAFETY: the socket stays open and unchanged for as long as it is registered, since it is never taken out.
-        let socket = unsafe { AsyncFd::register_with_interest(ours, Interest::READABLE) }.ok()?;
-        Some((self.line(Link { socket, user: user.to_owned(), generation }), theirs))
+        let (socket, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).ok()?;
+        Some((self.line(Link { socket, user: user.to_owned(), generation, brief_in: None }, array), theirs))
     }
 
     /// No shim that exists now gets another rank.
@@ -88,8 +92,8 @@ impl Staying {
         self.lock().renew();
     }
 
-    fn line(&self, link: Link) -> Line {
-        Line { link: Some(link), told: Mutex::default(), staying: self.clone() }
+    fn line(&self, link: Link, array: Option<u64>) -> Line {
+        Line { link: Some(link), array, taken: Instant::now(), told: Mutex::default(), staying: self.clone() }
     }
 
     fn keep(&self, link: Link) {
@@ -129,25 +133,47 @@ impl State {
 }
 
 impl Line {
-    /// How the rank ended, which is on disk. Never returns if the shim does not stay: its exit tells then.
-    pub async fn outcome(&self) -> Outcome {
-        if let Some(link) = &self.link
-            && let Ok(outcome) = link.socket.async_io(Interest::READABLE, |_| self.hear()).await
-        {
-            return outcome;
-        }
-        std::future::pending().await
+    /// Whether its rank is a task of the same array as the shim's last one, and that was brief.
+    pub fn follows_brief(&self) -> bool {
+        self.array.is_some() && self.link().brief_in == self.array
+    }
+
+    /// Since the rank has it.
+    pub fn age(&self) -> Duration {
+        self.taken.elapsed()
+    }
+
+    /// False = the shim has not got the order.
+    pub fn order(&self, packet: &[u8], files: &[BorrowedFd<'_>]) -> bool {
+        send(&self.link().socket, packet, files).is_ok()
+    }
+
+    /// How the rank ended, which is on disk. `None` = the shim does not stay: its exit tells then.
+    pub async fn outcome(&self) -> Option<Outcome> {
+        // SAFETY: the socket stays open and unchanged for as long as it is registered, since it is borrowed.
+        let socket = unsafe { AsyncFd::register_with_interest(self.as_fd(), Interest::READABLE) }.ok()?;
+        socket.async_io(Interest::READABLE, |_| self.hear()).await.ok()
     }
 
     /// The same without a wait.
     pub fn hear(&self) -> io::Result<Outcome> {
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        if let (None, Some(link)) = (&*told, &self.link) {
+        if told.is_none() {
             let mut packet = [0; OUTCOME];
-            let (length, _) = recv(link.socket.get_ref(), &mut packet, RecvFlags::empty())?;
+            let (length, _) = recv(self, &mut packet, RecvFlags::empty())?;
             *told = Some(serde_json::from_slice(&packet[..length])?);
         }
         told.clone().ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+
+    fn link(&self) -> &Link {
+        self.link.as_ref().expect("it is there until the drop")
+    }
+}
+
+impl AsFd for Line {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.link().socket.as_fd()
     }
 }
 
@@ -155,7 +181,7 @@ impl Drop for Line {
     fn drop(&mut self) {
         let is_free = self.told.get_mut().is_ok_and(|told| told.is_some());
         if let Some(link) = self.link.take().filter(|_| is_free) {
-            self.staying.keep(link);
+            self.staying.keep(Link { brief_in: self.array.filter(|_| self.age() < BRIEF), ..link });
         }
     }
 }

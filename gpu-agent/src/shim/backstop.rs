@@ -8,8 +8,8 @@ use std::io;
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::ptr::null_mut;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use nix::errno::Errno;
 use nix::libc;
@@ -26,19 +26,26 @@ const LATE_MS: u64 = 250;
 const STACK_BYTES: usize = 256 << 10;
 
 /// A rank's deadline, as both threads see it. Clones share it.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct Deadline(Arc<Shared>);
 
+#[derive(Default)]
 struct Shared {
-    control: Arc<Control>,
-    /// The latest deadline that arrived by a signal ([`super::told`]).
+    control: OnceLock<Arc<Control>>,
+    /// The latest deadline that arrived by a signal ([`super::told`]), or with the order.
     told: AtomicU64,
     is_enforced: AtomicBool,
 }
 
 impl Deadline {
-    pub fn of(control: Arc<Control>) -> Self {
-        Self(Arc::new(Shared { control, told: AtomicU64::new(0), is_enforced: AtomicBool::new(false) }))
+    /// From now on the deadline in this page counts, too.
+    pub fn follow(&self, control: Arc<Control>) {
+        let _ = self.0.control.set(control);
+    }
+
+    /// So that the thread needs no disk to read it.
+    pub fn keep_in_memory(&self) {
+        self.0.control.get().into_iter().for_each(|control| control.keep_in_memory());
     }
 
     pub fn tell(&self, deadline: u64) {
@@ -47,7 +54,8 @@ impl Deadline {
 
     /// In ms of CLOCK_BOOTTIME. Once it was enforced it lies in the past, whatever arrives later.
     pub fn at(&self) -> u64 {
-        if self.is_enforced() { 0 } else { self.0.control.deadline().max(self.0.told.load(Ordering::Acquire)) }
+        let in_page = || self.0.control.get().map_or(0, |control| control.deadline());
+        if self.is_enforced() { 0 } else { in_page().max(self.0.told.load(Ordering::Acquire)) }
     }
 
     /// Whether the thread has begun to kill the rank.
@@ -79,7 +87,6 @@ impl Backstop {
             unsafe { &*task.cast::<Task>() }.run();
             null_mut()
         }
-        deadline.0.control.keep_in_memory();
         let timer = timerfd_create(clock::of_timers(), TimerfdFlags::CLOEXEC)?;
         let is_dismissed = AtomicBool::new(planted(Bug::ShimTrustsAgent));
         let task = Box::into_raw(Box::new(Task { deadline, containment, timer, is_dismissed }));

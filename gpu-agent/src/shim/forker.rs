@@ -3,6 +3,7 @@
 //!
 //! After a fork each page that it writes is copied, so it leaves all but the first byte of a request to the new process.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -17,6 +18,7 @@ use rustix::io::Errno;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlags, recvmsg, send};
 use serde::{Deserialize, Serialize};
 
+use super::brief::{Brief, Task};
 use super::contain;
 use super::order::{self, Order, node_fault, take_stdin};
 use super::record::{self, Containment, Spec};
@@ -33,23 +35,29 @@ const IDLE: &str = "--idle";
 const REQUEST: usize = 128 << 10;
 
 #[derive(Serialize, Deserialize)]
-pub enum Request {
+pub enum Request<'a> {
     /// The shim of a rank that is alone on its machine. With it come the rank's lock, a pipe that is closed once the agent need
     /// not wait any longer, and the rank's input if it has one, or else the line of a shim that may [stay](super::stay).
-    Shim { dir: PathBuf, gpus: String, spec: Box<Spec> },
+    /// `task`: it may go the [short way](super::brief), and the lock comes alone.
+    Shim { dir: PathBuf, gpus: String, spec: Box<Cow<'a, Spec>>, task: Option<Task> },
     /// With it comes a socket for the answer, and for further questions. The process ends if a look takes so many seconds.
     Look { question: Question, seconds: u32 },
 }
 
-impl Request {
-    /// A byte that says whether its process can be init of the rank's namespace at once, and JSON. `None` = it is too large.
+impl Request<'_> {
+    /// A byte that says whether its process can be init of the rank's namespace at once, and the request in bincode: both ends are the same program. `None` = it is too large.
     pub fn packet(&self) -> Option<Vec<u8>> {
         let is_plain = |spec: &Spec| {
             spec.containment == Containment::PidNamespace { user_namespace: false } && spec.inside.is_none()
         };
         let mut packet = vec![u8::from(matches!(self, Self::Shim { spec, .. } if is_plain(spec)))];
-        serde_json::to_writer(&mut packet, self).ok()?;
+        bincode::serde::encode_into_std_write(self, &mut packet, bincode::config::standard()).ok()?;
         (packet.len() <= REQUEST).then_some(packet)
+    }
+
+    fn of(packet: &[u8]) -> io::Result<Self> {
+        let read = bincode::serde::borrow_decode_from_slice(&packet[1..], bincode::config::standard());
+        read.map(|(request, _)| request).map_err(io::Error::other)
     }
 }
 
@@ -87,7 +95,7 @@ pub(super) fn main() -> io::Result<()> {
                 unsafe { nix::libc::_exit(i32::from(served.is_err())) }
             }
             Err(errno) => {
-                if let Request::Shim { dir, .. } = serde_json::from_slice(&packet[1..length])? {
+                if let Request::Shim { dir, .. } = Request::of(&packet[..length])? {
                     let _ = order::record(&dir, node_fault("fork", &errno.into()));
                 }
             }
@@ -120,6 +128,13 @@ fn receive(socket: &OwnedFd, packet: &mut [u8]) -> io::Result<(usize, Files)> {
     Ok((length, std::array::from_fn(|_| files.next())))
 }
 
+/// How a rank is watched.
+enum Way {
+    /// With the pipe by which the agent hears that the shim is ready.
+    Ordinary(OwnedFd),
+    Short(Task),
+}
+
 /// What the new process has of the forker.
 struct Fork {
     title: Title,
@@ -134,44 +149,57 @@ impl Fork {
             (Request::Look { question, seconds }, [Some(agent), ..]) => return question.serve(&agent.into(), seconds),
             other => other,
         };
-        let (order, told, line) = self.take(request, files)?;
+        let (order, way, line) = self.take(request, files)?;
         if !is_init {
-            return order::separate(order, |order| self.watch(order, told, line));
+            return order::separate(order, |order| self.watch(order, way, line));
         }
         match contain::own_mounts() {
-            Ok(()) => self.watch(order, told, line),
+            Ok(()) => self.watch(order, way, line),
             Err(error) => order::record(&order.dir, node_fault("shim", &error)),
         }
     }
 
-    fn request(&self, length: usize) -> io::Result<Request> {
-        Ok(serde_json::from_slice(&self.packet[1..length])?)
+    fn request(&self, length: usize) -> io::Result<Request<'static>> {
+        Request::of(&self.packet[..length])
     }
 
-    /// Makes this process the shim of a request. Returns the order, the pipe and the line.
-    fn take(&mut self, request: Request, files: Files) -> io::Result<(Order, OwnedFd, Option<OwnedFd>)> {
-        let (Request::Shim { dir, gpus, spec }, [Some(lock), Some(told), last]) = (request, files) else {
-            return Err(io::Error::other("a request without its files"));
+    /// Makes this process the shim of a request. The last thing that it returns is the line.
+    fn take(&mut self, request: Request<'_>, files: Files) -> io::Result<(Order, Way, Option<OwnedFd>)> {
+        let (dir, gpus, spec, lock, way, last) = match (request, files) {
+            (Request::Shim { dir, gpus, spec, task: None }, [Some(lock), Some(told), last]) => {
+                (dir, gpus, spec, lock, Way::Ordinary(told), last)
+            }
+            (Request::Shim { dir, gpus, spec, task: Some(task) }, [Some(lock), ..]) => {
+                (dir, gpus, spec, lock, Way::Short(task), None)
+            }
+            _ => return Err(io::Error::other("a request without its files")),
         };
         if let Err(error) = self.title.set(&[dir.as_os_str(), gpus.as_ref()]) {
             order::record(&dir, node_fault("shim", &error))?;
             return Err(error);
         }
         let (input, line) = if spec.input { (last, None) } else { (None, last) };
-        Ok((Order { dir, lock, spec: *spec, input, container: None }, told, line))
+        Ok((Order { dir, lock, spec: spec.into_owned(), input, container: None }, way, line))
     }
 
     /// Watches over this rank, and those that come by the line.
-    fn watch(&mut self, mut order: Order, mut told: OwnedFd, line: Option<OwnedFd>) -> io::Result<()> {
+    fn watch(&mut self, mut order: Order, mut way: Way, line: Option<OwnedFd>) -> io::Result<()> {
         let Some(me) = order::settle(&order, Path::new(record::PROC))? else { return Ok(()) };
-        let mut stay = line.and_then(Stay::new);
-        while let Some((outcome, stay)) = order::watch(order, told, me)?.zip(stay.as_mut()) {
+        let (mut stay, mut brief) = (line.and_then(Stay::new), Brief::default());
+        loop {
+            let outcome = match way {
+                Way::Short(task) => brief.watch(order, task, me)?,
+                Way::Ordinary(told) => {
+                    brief = Brief::default();
+                    order::watch(order, Some(told), me)?
+                }
+            };
+            let Some((outcome, stay)) = outcome.zip(stay.as_mut()) else { return Ok(()) };
             self.title.set(&[IDLE.as_ref()])?;
-            let Some(line) = stay.offer(&outcome) else { break };
+            let Some(line) = stay.offer(&outcome) else { return Ok(()) };
             allocator::use_region();
-            let (length @ 1.., files) = receive(line, &mut self.packet)? else { break };
-            (order, told, _) = self.take(self.request(length)?, files)?;
+            let (length @ 1.., files) = receive(line, &mut self.packet)? else { return Ok(()) };
+            (order, way, _) = self.take(self.request(length)?, files)?;
         }
-        Ok(())
     }
 }

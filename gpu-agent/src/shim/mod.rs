@@ -8,6 +8,7 @@
 
 mod attached;
 pub mod backstop;
+pub mod brief;
 pub mod command;
 pub mod contain;
 pub mod control;
@@ -15,6 +16,7 @@ mod core_dumps;
 pub mod cpu_time;
 pub mod descriptors;
 mod devices;
+mod entry;
 pub mod file_size;
 pub mod forker;
 mod gauge;
@@ -23,6 +25,7 @@ pub mod groups;
 mod heritage;
 mod hidden;
 pub mod inside;
+pub mod journal;
 pub mod limits;
 mod marked;
 pub mod memory;

@@ -94,7 +94,7 @@ pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
 
 /// `proc`: a mount of /proc that shows this process under the number by which the agent knows it.
 pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result<()> {
-    settle(&order, proc)?.map_or(Ok(()), |me| watch(order, told, me).map(drop))
+    settle(&order, proc)?.map_or(Ok(()), |me| watch(order, Some(told), me).map(drop))
 }
 
 /// Makes this process one that can watch over ranks, and returns it as the agent knows it. `None` = it can't, which is on record.
@@ -107,7 +107,7 @@ pub(super) fn settle(order: &Order, proc: &Path) -> io::Result<Option<Pid>> {
 }
 
 /// Returns as [`Shim::run`] does, with the rank's lock free.
-pub(super) fn watch(order: Order, told: OwnedFd, me: Pid) -> io::Result<Option<Outcome>> {
+pub(super) fn watch(order: Order, told: Option<OwnedFd>, me: Pid) -> io::Result<Option<Outcome>> {
     let Order { dir, lock: _lock, spec, input, container } = order;
     let noted = me.write(&dir, reaped_ms(), &limits::paths(&spec.limits, &spec.cpus));
     match noted.and_then(|()| Shim::new(&dir, spec, (input, container), told)) {

@@ -95,7 +95,7 @@ fn copy(reader: &OwnedFd, ends: &OwnedFd, mut log: Log) {
 }
 
 /// Copies what a rank has written last for which no thread was started.
-pub fn copy_rest(reader: &OwnedFd, mut log: Log) {
+pub fn copy_rest(reader: &OwnedFd, log: &mut Log) {
     if rustix::io::ioctl_fionread(reader) != Ok(0) {
         log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE);
         drain(reader, &mut vec![0; CHUNK], |data| log.take(data));
@@ -219,7 +219,7 @@ impl Log {
         }
     }
 
-    pub(super) fn close(mut self) {
+    pub(super) fn close(&mut self) {
         self.tell_missing();
         let _ = self.put_back();
     }

@@ -17,6 +17,13 @@ pub struct Usage {
     pub largest: u64,
 }
 
+impl Usage {
+    fn of(used: &libc::rusage) -> Self {
+        let cpu_us = micros(TimeVal::from(used.ru_utime) + TimeVal::from(used.ru_stime));
+        Self { cpu_us, largest: used.ru_maxrss.unsigned_abs() << 10 }
+    }
+}
+
 pub enum Reaped {
     Ended(Pid, Exit, Usage),
     /// None has ended since.
@@ -43,9 +50,25 @@ pub fn reap() -> nix::Result<Reaped> {
             _ if libc::WIFSIGNALED(status) => Exit { code: 0, signal: libc::WTERMSIG(status) as u8 },
             _ => continue,
         };
-        let cpu_us = micros(TimeVal::from(used.ru_utime) + TimeVal::from(used.ru_stime));
-        return Ok(Reaped::Ended(pid, exit, Usage { cpu_us, largest: used.ru_maxrss.unsigned_abs() << 10 }));
+        return Ok(Reaped::Ended(pid, exit, Usage::of(&used)));
     }
+}
+
+/// How this child has ended, if it has. It is left for [`reap`].
+pub fn peek(pid: Pid) -> Option<(Exit, Usage)> {
+    // SAFETY: all zeros are valid for both.
+    let (mut info, mut used) = unsafe { std::mem::zeroed::<(libc::siginfo_t, libc::rusage)>() };
+    let flags = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
+    // SAFETY: both pointers are valid for the call. The C library's own does not tell what the child has used.
+    unsafe { libc::syscall(libc::SYS_waitid, libc::P_PID, pid.as_raw(), &raw mut info, flags, &raw mut used) };
+    // SAFETY: the kernel has written the news of a child, or nothing.
+    let status = unsafe { info.si_status() };
+    let exit = match info.si_code {
+        libc::CLD_EXITED => Exit { code: status, signal: 0 },
+        libc::CLD_KILLED | libc::CLD_DUMPED => Exit { code: 0, signal: status as u8 },
+        _ => return None,
+    };
+    Some((exit, Usage::of(&used)))
 }
 
 /// CPU time of all that this process has reaped so far.

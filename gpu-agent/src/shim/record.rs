@@ -263,6 +263,10 @@ pub struct Exit {
     pub signal: u8,
 }
 
+impl Exit {
+    pub const OK: Self = Self { code: 0, signal: 0 };
+}
+
 /// Why the rank ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Cause {
@@ -489,11 +493,13 @@ impl Spec {
     }
 }
 
-/// Reserves room for the exit record before the rank starts, so that its end can be recorded on a full disk.
-pub fn reserve(dir: &Path) -> io::Result<()> {
+/// Makes what the directory of a lasting rank needs: room for the exit record, so that its end can be recorded on a full disk, and the
+/// control page. `deadline` and `is_open` as in that page.
+pub fn furnish(dir: &Path, deadline: u64, is_open: bool) -> io::Result<()> {
     let mut bytes = super::control::unique().to_vec();
     bytes.resize(EXIT_BYTES, b' ');
-    begin(&dir.join(EXIT))?.write_all(&bytes)
+    begin(&dir.join(EXIT))?.write_all(&bytes)?;
+    Control::create(&dir.join(CONTROL), deadline, is_open)
 }
 
 impl Ended {
@@ -508,6 +514,14 @@ impl Ended {
         let file = options.open(path.with_extension(FRESH))?;
         file.write_all_at(&bytes, 0)?;
         settle(&path, &file, true)
+    }
+
+    /// Writes an end that a [journal](super::journal) has: in place, and without a sync. A reader that finds the record empty while the
+    /// rank's lock is held reads it again.
+    pub fn show(&self, dir: &Path) -> io::Result<()> {
+        let (path, bytes) = (dir.join(EXIT), serde_json::to_vec(self)?);
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
+        file.write_all(&bytes).inspect_err(|_| drop(fs::remove_file(&path)))
     }
 
     /// `None` = no exit record yet.
@@ -530,7 +544,10 @@ pub fn replace(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
 /// Makes the fresh file, which [`settle`] puts into place, readable by the agent's user alone.
 pub fn begin(path: &Path) -> io::Result<File> {
     let fresh = path.with_extension(FRESH);
-    let file = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(fresh)?;
+    let file = match fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => File::create(fresh)?,
+        made => return made,
+    };
     file.set_permissions(fs::Permissions::from_mode(0o600))?;
     Ok(file)
 }

@@ -16,10 +16,11 @@ use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerf
 
 use super::backstop::{Alarm, Backstop, Deadline};
 use super::control::{Control, Phase};
+use super::entry::Ends;
 use super::gauge::Gauge;
 use super::inside::Container;
 use super::output::{self, Log, Output};
-use super::rank::{self, Answer, Ends, Failure, Sources, Starting};
+use super::rank::{self, Answer, Failure, Sources, Starting};
 use super::reap::{Reaped, has_children, reap};
 use super::record::{self, Cause, Containment, Ended, Exit, Group, Held, Outcome, Resource, Spec};
 use super::saving::{self, Saving};
@@ -37,7 +38,9 @@ const RECORD_RETRY: Duration = Duration::from_millis(500);
 const LEFT_TOLD: usize = 8;
 /// How long a silent rank runs without a thread for its output, in ms.
 const EARLY_MS: u64 = 100;
-const OK: Exit = Exit { code: 0, signal: 0 };
+/// The signals that a shim heeds beside SIGCHLD: the agent's wake, and those that tell it to end.
+pub(super) const HEEDED: [Signal; 5] =
+    [Signal::SIGUSR1, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT];
 
 fn of_log(error: io::Error) -> Failure {
     Failure::of_node(format!("the log of its output: {error}"))
@@ -62,6 +65,18 @@ struct Early {
     log: Log,
     /// No process can write into the pipe any more.
     is_closed: bool,
+}
+
+/// A rank whose command has begun by the [short way](super::brief), and has not been reaped.
+pub(super) struct Begun {
+    pub(super) pid: Pid,
+    pub(super) started_ms: u64,
+    /// The one that it began with.
+    pub(super) deadline: u64,
+    pub(super) reader: OwnedFd,
+    pub(super) log: Log,
+    pub(super) held: Vec<Group>,
+    pub(super) killed_before: Option<u64>,
 }
 
 pub(super) struct Shim {
@@ -100,23 +115,30 @@ pub(super) struct Shim {
 }
 
 impl Shim {
+    /// `told`: `None` = the agent does not wait for it.
     pub(super) fn new(
         dir: &Path,
         spec: Spec,
-        (input, container): (Option<OwnedFd>, Option<Container>),
-        told: OwnedFd,
+        given: (Option<OwnedFd>, Option<Container>),
+        told: Option<OwnedFd>,
     ) -> io::Result<Self> {
-        let mut mask = SigSet::empty();
-        for signal in
-            [Signal::SIGCHLD, Signal::SIGUSR1, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT]
-        {
-            mask.add(signal);
-        }
+        Self::with(Deadline::default(), dir, spec, given, told)
+    }
+
+    fn with(
+        deadline: Deadline,
+        dir: &Path,
+        spec: Spec,
+        (input, container): (Option<OwnedFd>, Option<Container>),
+        told: Option<OwnedFd>,
+    ) -> io::Result<Self> {
+        let mask: SigSet = HEEDED.into_iter().chain([Signal::SIGCHLD]).collect();
         // All others too: a job may send any to its parent, as servers do that are ready.
         SigSet::all().thread_block()?;
         let control = Arc::new(Control::open(&dir.join(record::CONTROL))?);
+        deadline.follow(control.clone());
         Ok(Self {
-            deadline: Deadline::of(control.clone()),
+            deadline,
             control,
             backstop: None,
             alarm: Alarm::new().ok(),
@@ -125,7 +147,7 @@ impl Shim {
             timer: timerfd_create(clock::of_timers(), TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
             dir: dir.to_owned(),
             spec,
-            told: Some(told),
+            told,
             rank: None,
             starting: None,
             input,
@@ -140,6 +162,29 @@ impl Shim {
             steps: Steps::open(dir),
             well_ended: None,
         })
+    }
+
+    /// An error ends the shim, and with it the rank, which then counts as lost.
+    pub(super) fn adopt(dir: &Path, spec: Spec, begun: Begun) -> io::Result<Self> {
+        let Begun { pid, started_ms, deadline: first, reader, log, held, killed_before } = begun;
+        // Before the disk is touched.
+        let deadline = Deadline::default();
+        deadline.tell(first);
+        let backstop = Backstop::start(deadline.clone(), spec.containment.clone())?;
+        file_size::raise();
+        record::furnish(dir, first, true)?;
+        let mut shim = Self {
+            backstop: Some(backstop),
+            rank: Some(pid),
+            early: Some(Early { until: started_ms + EARLY_MS, reader, log, is_closed: false }),
+            killed_before,
+            gauge: Some(Gauge::new(spec.limits.mem_mib, &held)),
+            ..Self::with(deadline, dir, spec, (None, None), None)?
+        };
+        shim.watch.adopt(first, started_ms);
+        shim.deadline.keep_in_memory();
+        shim.ready(Phase::Started);
+        Ok(shim)
     }
 
     /// Returns when the rank has ended. With its outcome, if nothing is left of it in this process or below.
@@ -263,6 +308,7 @@ impl Shim {
         self.gauge = Some(gauge);
         self.rank = Some(starting.pid);
         self.starting = Some(starting);
+        self.deadline.keep_in_memory();
         match Backstop::start(self.deadline.clone(), self.spec.containment.clone()) {
             Ok(backstop) => self.backstop = Some(backstop),
             Err(error) => {
@@ -389,8 +435,8 @@ impl Shim {
     fn finish(&mut self, outcome: Outcome) -> io::Result<()> {
         let mut is_well = matches!(outcome, Outcome::Exited { cause: Cause::Own, .. });
         self.backstop.iter().filter(|_| is_well).for_each(Backstop::dismiss);
-        if let Some(Early { reader, log, .. }) = self.early.take() {
-            output::copy_rest(&reader, log);
+        if let Some(Early { reader, mut log, .. }) = self.early.take() {
+            output::copy_rest(&reader, &mut log);
         }
         let (outcome, last_line) = self.measured(outcome);
         contain::dissolve(&self.spec.containment);
@@ -436,7 +482,7 @@ impl Shim {
         let mut last_line = None;
         if let Outcome::Exited { exit, cause, used, .. } = &mut outcome {
             *used = gauge.total();
-            let has_failed = *cause == Cause::Own && *exit != OK;
+            let has_failed = *cause == Cause::Own && *exit != Exit::OK;
             last_line = match used.out_of_memory {
                 true => gauge.is_news().then(|| memory::told_limit(self.spec.limits.mem_mib)),
                 false if has_failed => gauge.killed().or_else(on_machine).and_then(memory::told),

@@ -71,7 +71,7 @@ impl Stay {
     pub fn offer(&mut self, last: &Outcome) -> Option<&OwnedFd> {
         self.ranks += 1;
         setrlimit(Resource::Fsize, self.file_size).ok()?;
-        if self.ranks >= RANKS || self.mounts.have_changed() || Heritage::now() != self.heritage {
+        if self.ranks >= RANKS || self.mounts.have_changed() || self.heritage.has_changed() {
             return None;
         }
         self.alarm.set(boot_ms() + STAYS.as_millis() as u64);

@@ -118,6 +118,11 @@ impl Watch {
         self.limit_ms = limit_ms;
     }
 
+    /// Begins with a rank whose command runs since then.
+    pub fn adopt(&mut self, deadline: u64, started_at: u64) {
+        (self.stage, self.deadline, self.started_at) = (Stage::Running, deadline, Some(started_at));
+    }
+
     fn limit_at(&self) -> Option<u64> {
         self.started_at.filter(|_| self.limit_ms > 0).map(|at| at.saturating_add(self.limit_ms))
     }

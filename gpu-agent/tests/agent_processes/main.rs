@@ -5,6 +5,7 @@
 mod attach;
 mod attached;
 mod basics;
+mod brief;
 mod commands;
 mod containers;
 mod disks;
@@ -75,6 +76,7 @@ fn main() -> ExitCode {
         shared::TESTS,
         starts::TESTS,
         staying::TESTS,
+        brief::TESTS,
         commands::TESTS,
         left::TESTS,
         neighbours::TESTS,

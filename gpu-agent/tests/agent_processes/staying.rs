@@ -25,14 +25,14 @@ tests![
 const TRIES: usize = 10;
 
 /// A machine whose jobs come one after the other.
-struct Row {
-    leader: Leader,
-    site: Site,
-    token: u64,
+pub struct Row {
+    pub leader: Leader,
+    pub site: Site,
+    pub token: u64,
 }
 
 impl Row {
-    async fn new(token: u64, words: &[&str]) -> Option<Self> {
+    pub async fn new(token: u64, words: &[&str]) -> Option<Self> {
         let (leader, mut site) = (Leader::start().await, Site::with("n1", words));
         site.start(&leader.addr);
         Self { leader, site, token }.if_shims_stay().await
@@ -48,7 +48,7 @@ impl Row {
         Some(self)
     }
 
-    fn grant(&mut self, lease: DesiredLease, script: &str) {
+    pub fn grant(&mut self, lease: DesiredLease, script: &str) {
         self.token += 1;
         let (token, job_id) = (self.token, self.token);
         self.leader.grant("n1", DesiredLease { token, job_id, ..lease }, &["sh", "-c", script]);
@@ -77,20 +77,20 @@ impl Row {
         panic!("no shim took a second rank");
     }
 
-    async fn cancel(&self) -> RankExit {
+    pub async fn cancel(&self) -> RankExit {
         self.leader.change("n1", |leases| leases.last_mut().unwrap().stop = "CANCELLED".into());
         self.exit().await
     }
 
-    async fn exit(&self) -> RankExit {
+    pub async fn exit(&self) -> RankExit {
         self.leader.exits(self.token).await.remove(0)
     }
 
-    fn shim(&self) -> Pid {
+    pub fn shim(&self) -> Pid {
         self.site.shim(self.token, 0)
     }
 
-    fn log(&self) -> String {
+    pub fn log(&self) -> String {
         self.site.log(self.token, 0)
     }
 

@@ -18,9 +18,11 @@ use super::{Agent, channels};
 use crate::agent::access::Access;
 use crate::agent::accounts::Accounts;
 use crate::agent::admission::{self, Admission};
+use crate::agent::arrivals::Arrivals;
 use crate::agent::attach::{Site, attach_all, catch_up, look_again};
 use crate::agent::attempts::Attempts;
-use crate::agent::caretaker::{Caretaker, Disk};
+use crate::agent::briefs::Briefs;
+use crate::agent::caretaker::{Caretaker, Disk, Settled};
 use crate::agent::conditions::Conditions;
 use crate::agent::containers::{self, Containers, Programs};
 use crate::agent::core::{Core, Event};
@@ -55,7 +57,9 @@ use crate::agent::staying::Staying;
 use crate::agent::turnover::Turnover;
 use crate::agent::undying::Undying;
 use crate::agent::writer::{self, Writer};
-use crate::agent::{Error, Options, environment, inventory, program, resident, rights, service, unheard, unseen};
+use crate::agent::{
+    Error, Options, environment, inventory, journals, program, resident, rights, service, unheard, unseen,
+};
 use crate::clock;
 use crate::discovery::GpuBackend;
 use crate::shim::backstop::Alarm;
@@ -247,7 +251,7 @@ impl Agent {
         self.disk.tell(self.gpu_signal.clone());
         self.files.tell(self.gpu_signal.clone());
         let (ended, over) = blocking::channel();
-        let _ = ended.send(settled);
+        let _ = ended.send(settled.into_iter().map(|token| Settled { token, job_id: None }).collect());
         let caretaker = Caretaker::new(
             &self.identity.dir,
             Writer { steady: Steady::of(&boot), machine: facts.name.clone(), address: facts.address.clone() },
@@ -257,6 +261,13 @@ impl Agent {
             self.orders.clone(),
             self.files.clone(),
         );
+        let arrivals = Arrivals {
+            shims: self.shims.clone(),
+            attempts: attempts.clone(),
+            containment: containment.clone(),
+            events: self.senders.events.clone(),
+            runtime: self.lane.handle.clone(),
+        };
         let setup = Setup {
             node_name: facts.name.clone(),
             host: facts.host.clone(),
@@ -284,7 +295,8 @@ impl Agent {
             fence,
             attempts,
             inputs,
-            shims: self.shims.clone(),
+            briefs: Briefs::new(arrivals.clone()),
+            arrivals,
             cpus,
             ports: self.ports.clone(),
             events: self.senders.events.clone(),
@@ -397,6 +409,9 @@ impl Directory {
         let (mut fence, found) = Fence::open(&identity.dir, &boot, identity.fresh).map_err(Error::io("fence file"))?;
         let found = if identity.is_put_back { Found::Damaged } else { found };
         let attempts = Attempts::open(&identity.dir).map_err(Error::io("attempts' directory"))?;
+        if let Err(error) = journals::restore(&attempts, &fence.content) {
+            tracing::error!(%error, "the journals of ends were not read back: tasks that ended just before a power cut may count as lost");
+        }
         let alive = options.shim.first().map(|shim| alive_in(&identity.dir, Path::new(shim))).unwrap_or_default();
         let found =
             catch_up(&mut fence, found, &attempts, alive).map_err(Error::io(attempts.root().display().to_string()))?;
