@@ -157,15 +157,20 @@ impl Drop for Disk {
     }
 }
 
+/// From now on the disks of this thread, and of what it starts, are not seen by other processes.
+pub fn own_mounts() -> std::io::Result<()> {
+    // SAFETY: of what this thread shares, its view of file systems alone is parted.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
+    Ok(mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?)
+}
+
 /// Does something, such as to start a process, where these are not mounted: a mount namespace that it makes later would hold on to them.
 pub fn without<T: Send>(hidden: &[&Path], start: impl FnOnce() -> std::io::Result<T> + Send) -> std::io::Result<T> {
     if hidden.is_empty() {
         return start();
     }
     let apart = || {
-        // SAFETY: of what this thread shares, its view of file systems alone is parted.
-        unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
-        mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+        own_mounts()?;
         for mounted_at in hidden {
             unmount(*mounted_at, UnmountFlags::DETACH)?;
         }

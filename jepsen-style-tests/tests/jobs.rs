@@ -1,9 +1,10 @@
 //! Running jobs under the death of what supervises them.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jepsen_style_tests::cluster::{Cluster, SOON, block_on};
+use jepsen_style_tests::disk::{Disk, own_mounts};
 use proto::v1;
 use rustix::process::Signal;
 
@@ -217,5 +218,39 @@ fn a_dead_agents_node_is_silent_whichever_replica_is_asked() {
                 })
                 .await;
         }
+    });
+}
+
+/// Short tasks have their ends in journals, and no replica hears of those before the power is cut.
+#[test]
+fn short_tasks_that_have_ended_before_a_power_cut_do_not_run_again() {
+    const TASKS: u32 = 600;
+    if let Err(why) = own_mounts().map_err(|error| error.to_string()).and_then(|()| Disk::available()) {
+        return eprintln!(
+            "SKIPPED: no power was cut under short tasks, that needs root, loop devices and mkfs.ext4: {why}"
+        );
+    }
+    block_on(async {
+        let mut cluster = Cluster::start(1).await;
+        cluster.give_disk("n1", 512).expect("it can be made");
+        cluster.agent("n1", "sim:hgx-h100").await;
+        let file = cluster.path().join("ran");
+        let array = v1::Array { ranges: vec![v1::IndexRange { first: 0, last: TASKS - 1 }], throttle: 0 };
+        let script = format!("echo task $ARES_TASK_INDEX >> '{}'", file.display());
+        let id = cluster.submit(&script, |job| job.array = Some(array)).await;
+        cluster.until("some have run", async |_| lines(&file, "task").len() >= 30).await;
+        cluster.signal_replica(0, Signal::STOP);
+        let mut last = (0, Instant::now());
+        while last.1.elapsed() < Duration::from_secs(2) || !cluster.shims("n1").is_empty() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            let ran = lines(&file, "task").len();
+            last = if ran == last.0 { last } else { (ran, Instant::now()) };
+        }
+        cluster.cut_agent_power("n1").expect("it comes back");
+        cluster.signal_replica(0, Signal::CONT);
+        cluster.start_agent("n1", "sim:hgx-h100");
+        let job = cluster.job_ended(id, Duration::from_secs(120)).await;
+        assert_eq!(job.array.map(|array| u64::from(array.succeeded)), Some(u64::from(TASKS)));
+        assert_eq!(lines(&file, "task").len(), TASKS as usize, "{}", cluster.agent_log("n1"));
     });
 }
