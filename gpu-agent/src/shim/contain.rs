@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
@@ -21,6 +22,8 @@ use crate::kernel_text;
 
 /// How many times in a row to look for new descendants.
 const LOOKS: usize = 100;
+/// How long processes that a command has forked last may take to show what they are.
+const SETTLES: Duration = Duration::from_millis(500);
 
 /// Call before forking the process that will watch: that child becomes init of the new namespace. `container`: the rank's, if it has
 /// one.
@@ -206,11 +209,26 @@ pub fn left() -> Vec<Left> {
         let name = kernel_text::read(format!("/proc/{pid}/comm")).ok()?.trim_end().to_owned();
         let input = fs::read_link(format!("/proc/{pid}/fd/0"));
         let reads_pipe = input.is_ok_and(|from| from.as_os_str().as_encoded_bytes().starts_with(b"pipe:"));
-        // A zombie has no command line.
-        let is_left = !line.is_empty() && !HELPERS.iter().any(|helper| line.contains(helper));
+        // A zombie has no command line, and a process within an exec has none yet.
+        let is_left = (reads_pipe || !line.is_empty()) && !HELPERS.iter().any(|helper| line.contains(helper));
         is_left.then_some(Left { pid, name, reads_pipe })
     };
-    descendants(Pid::this().as_raw()).into_iter().filter_map(look).collect()
+    let began = Instant::now();
+    loop {
+        let all = descendants(Pid::this().as_raw());
+        if began.elapsed() >= SETTLES || !all.iter().any(|pid| is_newborn(*pid)) {
+            return all.into_iter().filter_map(look).collect();
+        }
+        std::thread::sleep((began.elapsed() / 4).max(Duration::from_millis(1)));
+    }
+}
+
+/// Whether it is a fork that is at work, and has hardly run: it may not have its input and its program yet.
+fn is_newborn(pid: i32) -> bool {
+    kernel_text::read(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
+        let ticks: u64 = record::fields(&stat).skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+        record::is_fork(&stat) && matches!(record::fields(&stat).next(), Some("R" | "D")) && ticks < 2
+    })
 }
 
 /// The numbers of all processes.

@@ -386,6 +386,12 @@ pub(super) fn has_ended(stat: &str) -> bool {
     matches!(fields.next(), Some("Z" | "X")) && matches!(fields.nth(16), Some("0" | "1"))
 }
 
+/// Whether it is a fork that has not executed a program.
+pub(super) fn is_fork(stat: &str) -> bool {
+    const PF_FORKNOEXEC: u64 = 0x40;
+    fields(stat).nth(6).and_then(|flags| flags.parse::<u64>().ok()).is_some_and(|flags| flags & PF_FORKNOEXEC != 0)
+}
+
 impl Pid {
     /// The calling process, under its number in `proc` (which may show another PID namespace).
     pub fn of_self(proc: &Path) -> io::Result<Self> {

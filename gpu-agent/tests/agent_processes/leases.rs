@@ -219,6 +219,12 @@ async fn what_a_script_printed_last_is_passed_on_after_its_end() {
     let exits = leader.exits(281).await;
     assert_eq!((exits[0].exit.as_ref().unwrap().code, exits[0].cause.as_str()), (0, "OWN"));
     assert_eq!(site.log(281, 0), "last\nthrough\n");
+    // These end before their `tee` has begun.
+    for token in 28_100..28_130 {
+        leader.grant("n1", lease(token), &["bash", "-c", "exec > >(tee /dev/null); echo at once"]);
+        leader.exits(token).await;
+        assert_eq!(site.log(token, 0), "at once\n");
+    }
 }
 
 async fn what_outlives_a_command_is_killed_and_named() {

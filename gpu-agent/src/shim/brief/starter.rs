@@ -18,11 +18,9 @@ use super::BRIEF;
 use super::command::Command;
 use crate::kernel_text;
 use crate::shim::entry::{Ends, Entry};
-use crate::shim::record::fields;
+use crate::shim::record::is_fork;
 
 const STACK_BYTES: usize = 256 << 10;
-/// Among the flags in /proc/PID/stat: the process has not executed a program yet.
-const PF_FORKNOEXEC: u64 = 0x40;
 
 pub(super) struct Starter {
     /// Only its room is used.
@@ -138,9 +136,7 @@ impl Shared {
 /// True = it was killed, and its command has not run. With a stop pending no command can begin between the look and the kill.
 fn end_unless_it_runs(pid: Pid) -> bool {
     let _ = kill(pid, Signal::SIGSTOP);
-    let stat = kernel_text::read(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let flags = fields(&stat).nth(6).and_then(|flags| flags.parse::<u64>().ok());
-    let is_waiting = flags.is_some_and(|flags| flags & PF_FORKNOEXEC != 0);
+    let is_waiting = kernel_text::read(format!("/proc/{pid}/stat")).is_ok_and(|stat| is_fork(&stat));
     let _ = kill(pid, if is_waiting { Signal::SIGKILL } else { Signal::SIGCONT });
     is_waiting
 }
