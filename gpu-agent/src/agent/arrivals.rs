@@ -14,6 +14,7 @@ use super::part::Rank;
 use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
 use super::spawn::{Fault, Started};
 use super::staying::Line;
+use crate::clock::boot_ms;
 use crate::shim::control::{Control, Phase};
 use crate::shim::record::{self, Containment, Outcome};
 
@@ -54,9 +55,15 @@ impl Arrivals {
     fn await_shim(&self, Ordered { token, first_rank, .. }: Ordered, local: u32, child: Started) -> Rank {
         let dir = self.attempts.rank_dir(token, first_rank + local);
         let contained = self.containment.of_rank(token, first_rank + local);
-        let is_brief = matches!(child, Started::Brief(_));
+        let began_at = match &child {
+            Started::Brief(line) => Some(boot_ms().saturating_sub(line.age().as_millis() as u64)),
+            _ => None,
+        };
         let (ended, line) = child.wait();
         let rank = attach(&self.shims, (token, local), &dir, &contained, line);
+        if let (Some(at), Rank::Started) = (began_at, &rank) {
+            let _ = self.events.send(Event::Began { token, at });
+        }
         if rank != Rank::Vanished {
             return rank;
         }
@@ -65,9 +72,9 @@ impl Arrivals {
         while self.shims.sweep(token, &contained, &dir).is_err() {
             std::thread::sleep(sweep_pause(began));
         }
-        let may_have_run = match is_brief {
-            true => !matches!(dir.join(record::PID).try_exists(), Ok(false)),
-            false => Control::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() == Phase::Started),
+        let may_have_run = match began_at {
+            Some(_) => !matches!(dir.join(record::PID).try_exists(), Ok(false)),
+            None => Control::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() == Phase::Started),
         };
         if may_have_run { Rank::Vanished } else { failure(Fault { node: true, why: format!("the shim ended{ended}") }) }
     }

@@ -328,6 +328,11 @@ impl Core {
                     part.contain(container);
                 }
             }
+            Event::Began { token, at } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.began_at = Some(at);
+                }
+            }
             Event::Launched { token, port, ranks } => {
                 if let Some(part) = self.parts.get_mut(&token) {
                     part.port = port;

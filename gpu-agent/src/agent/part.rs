@@ -123,6 +123,8 @@ pub struct Part {
     pub apart: Option<String>,
     /// What this machine lacks for it; may be empty.
     lacks: Option<String>,
+    /// When it started, if its shim has not told that at once.
+    pub began_at: Option<u64>,
     /// The image of its container is not here yet.
     fetches: bool,
     /// It is a task of an array.
@@ -159,6 +161,7 @@ impl Part {
             root: None,
             apart: None,
             lacks: None,
+            began_at: None,
             fetches: false,
             is_task: lease.array_job_id != 0,
             started_at: 0,
@@ -224,11 +227,15 @@ impl Part {
     /// Takes in a newer state of a rank.
     pub fn see(&mut self, local: usize, rank: Rank, now: u64) {
         let had_started = self.has_started();
+        let started_at = match &rank {
+            Rank::Ended(Outcome::Exited { at: at @ 1.., used, .. }) => at.saturating_sub(used.run_ms),
+            _ => now,
+        };
         if let Some(known) = self.ranks.get_mut(local) {
             known.becomes(rank);
         }
         if !had_started && self.has_started() {
-            self.started_at = now;
+            self.started_at = self.began_at.unwrap_or(started_at);
         }
     }
 
@@ -401,7 +408,7 @@ mod tests {
     }
 
     fn exited(code: i32) -> Rank {
-        let used = Used { peak_mib: 100, cpu_ms: 30, out_of_memory: code == 9, oom_killed: code == 9 };
+        let used = Used { peak_mib: 100, cpu_ms: 30, run_ms: 0, out_of_memory: code == 9, oom_killed: code == 9 };
         Rank::Ended(Outcome::Exited { exit: Exit { code, signal: 0 }, cause: Cause::Own, at: 70, used })
     }
 

@@ -143,7 +143,7 @@ impl Gauge {
         }
         let peak = self.peak.max(largest).min(most).max(if self.is_over { self.limit } else { 0 });
         let oom_killed = self.is_over || self.killed().is_some_and(|killed| killed > 0);
-        Used { peak_mib: peak.div_ceil(1 << 20), cpu_ms, out_of_memory: self.is_over, oom_killed }
+        Used { peak_mib: peak.div_ceil(1 << 20), cpu_ms, run_ms: 0, out_of_memory: self.is_over, oom_killed }
     }
 
     /// The same for a further rank in the group, which had this one child.

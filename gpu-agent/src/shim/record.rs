@@ -298,6 +298,9 @@ pub struct Used {
     /// The most memory at a time; 0 = not known.
     pub peak_mib: u64,
     pub cpu_ms: u64,
+    /// From its command's start to its end.
+    #[serde(default)]
+    pub run_ms: u64,
     /// It failed after it had needed more memory than its limit.
     pub out_of_memory: bool,
     /// One of its processes was killed for lack of memory, whether it failed or not.

@@ -480,8 +480,9 @@ impl Shim {
         let on_machine = || self.killed_before.and_then(|before| memory::killed()?.checked_sub(before));
         let Some(gauge) = &mut self.gauge else { return (outcome, None) };
         let mut last_line = None;
-        if let Outcome::Exited { exit, cause, used, .. } = &mut outcome {
+        if let Outcome::Exited { exit, cause, at, used } = &mut outcome {
             *used = gauge.total();
+            used.run_ms = self.watch.started_at().map_or(0, |started_at| at.saturating_sub(started_at));
             let has_failed = *cause == Cause::Own && *exit != Exit::OK;
             last_line = match used.out_of_memory {
                 true => gauge.is_news().then(|| memory::told_limit(self.spec.limits.mem_mib)),

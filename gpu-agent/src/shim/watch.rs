@@ -123,6 +123,11 @@ impl Watch {
         (self.stage, self.deadline, self.started_at) = (Stage::Running, deadline, Some(started_at));
     }
 
+    /// When the rank's command began to run.
+    pub fn started_at(&self) -> Option<u64> {
+        self.started_at
+    }
+
     fn limit_at(&self) -> Option<u64> {
         self.started_at.filter(|_| self.limit_ms > 0).map(|at| at.saturating_add(self.limit_ms))
     }

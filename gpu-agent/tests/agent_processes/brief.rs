@@ -8,9 +8,10 @@ use std::process::{Command, Stdio};
 
 use gpu_agent::shim::journal;
 use gpu_agent::shim::record::{self, Ended, Pid};
+use proto::v1::report_item::What;
 use proto::v1::{DesiredLease, Exit, JobBody};
 
-use crate::leader::lease;
+use crate::leader::{lease, said};
 use crate::limits::consumed;
 use crate::site::{is_root, signal, until, with_argument, word};
 use crate::staying::Row;
@@ -19,6 +20,7 @@ use crate::tests;
 tests![
     a_brief_task_has_all_that_an_ordinary_one_has,
     a_brief_task_ends_as_it_ends_and_leaves_nothing,
+    the_start_of_a_task_is_told_with_its_own_time,
     a_task_that_lasts_is_watched_like_any_other,
     a_task_that_lasts_has_its_deadline_without_the_agent,
     a_task_whose_shim_is_ended_is_lost_and_has_no_result,
@@ -133,6 +135,27 @@ async fn a_brief_task_ends_as_it_ends_and_leaves_nothing() {
     let (shim, groups) = (row.shim(), record::groups(&row.dir()));
     until("the shim has ended", || !shim.is_alive()).await;
     assert!(groups.iter().all(|group| !group.exists()), "{groups:?}");
+}
+
+async fn the_start_of_a_task_is_told_with_its_own_time() {
+    let Some(mut row) = Row::new(982_500, &["root"]).await else { return };
+    let age = |row: &Row| {
+        let ago_ms = |what: &What| if let What::Started(started) = what { Some(started.started_ago_ms) } else { None };
+        said(&row.leader.state(), row.token).find_map(ago_ms).unwrap()
+    };
+    row.briefly(&task(), "sleep 0.05").await;
+    row.exit().await;
+    assert!(age(&row) >= 25, "told with its end, {} ms after its start", age(&row));
+    // Its start is dated by its shim's word, if that comes in time.
+    for _ in 0..10 {
+        row.begin(&task(), "sleep 60").await;
+        row.leader.started(row.token).await;
+        row.cancel().await;
+        if age(&row) >= 100 {
+            return;
+        }
+    }
+    panic!("told {} ms after its start", age(&row));
 }
 
 async fn a_task_that_lasts_is_watched_like_any_other() {

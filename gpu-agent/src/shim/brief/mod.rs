@@ -32,7 +32,7 @@ use super::journal::{End, Journal};
 use super::order::{self, Order};
 use super::output::{self, Log};
 use super::reap::{Usage, peek, reaped_ms};
-use super::record::{self, Cause, Ended, Exit, Outcome, Resource, Spec};
+use super::record::{self, Cause, Ended, Exit, Outcome, Resource, Spec, Used};
 use super::single::{Begun, HEEDED, Shim};
 use super::stay::may_stay;
 use super::{limits, memory};
@@ -247,13 +247,14 @@ impl Row {
         (exit, usage): (Exit, Usage),
     ) -> Option<Outcome> {
         let groups = self.groups.as_mut()?;
-        let used = groups.gauge.total_of_next(usage);
+        let at = boot_ms();
+        let used = Used { run_ms: at.saturating_sub(running.started_ms), ..groups.gauge.total_of_next(usage) };
         let is_machine_short = || running.killed_before.is_some_and(|before| memory::killed() != Some(before));
         if used.oom_killed || exit != Exit::OK && is_machine_short() {
             return None;
         }
         output::copy_rest(&running.reader, &mut running.log);
-        let outcome = Outcome::Exited { exit, cause: Cause::Own, at: boot_ms(), used };
+        let outcome = Outcome::Exited { exit, cause: Cause::Own, at, used };
         let end =
             End { token: task.token, rank: task.rank, ended: Ended { outcome, wall_ms: wall_ms(), left: Vec::new() } };
         self.journal.add(&end).and_then(|()| end.ended.show(&order.dir)).ok()?;
