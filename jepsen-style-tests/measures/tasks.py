@@ -10,6 +10,11 @@ def machine_cpu_s():
     return (user + nice + system + irq + soft) / 100
 
 
+def stolen_s():
+    """Time for which the host of a virtual machine has given its cores to others."""
+    return int(pathlib.Path("/proc/stat").read_text().split()[8]) / 100
+
+
 def floor_per_s(count):
     began = time.monotonic()
     subprocess.run(["xargs", "-P", "2", "-n", "1", "true"], input=b"x\n" * count, check=True)
@@ -67,15 +72,17 @@ def tasks(options):
         for _ in range(options.rounds or 3):
             floor = floor_per_s(1_000)
             used = lambda: (machine_cpu_s(), sum(cluster.cpu_all_s()), sum(map(cpu_s, cluster.agents)))
-            before, began = used(), time.monotonic()
+            before, stolen, began = used(), stolen_s(), time.monotonic()
             array = cluster.ares("submit", "--array", indexes, *first, "--", "true")
             if subprocess.run([ARES, "wait", str(array)], env=cluster.env, capture_output=True).returncode != 0:
                 sys.exit("not all tasks succeeded")
             per_s = count / (time.monotonic() - began)
+            stolen_cores = round((stolen_s() - stolen) * per_s / count, 2)
             whole, replicas, agents = (round((after - was) * 1e3 / count, 2) for after, was in zip(used(), before))
             peer = options.hyperqueue and hyperqueue_per_s(options.hyperqueue, count, cluster.dir)
             beside = {"hyperqueue_per_s": round(peer), "ratio": round(per_s / peer, 2)} if peer else {}
             if hq := options.hq and hq_per_s(options.hq, count, cluster):
                 beside |= {"hq_per_s": round(hq), "hq_ratio": round(per_s / hq, 2)}
             say(figure="tasks", tasks=count, machines=len(cluster.agents), at_once=options.at_once, waiting=options.waiting or 0,
-                per_s=round(per_s), floor_per_s=round(floor), cpu_ms=whole, replicas_cpu_ms=replicas, agents_cpu_ms=agents, **beside)
+                per_s=round(per_s), floor_per_s=round(floor), cpu_ms=whole, replicas_cpu_ms=replicas, agents_cpu_ms=agents,
+                stolen_cores=stolen_cores, **beside)
