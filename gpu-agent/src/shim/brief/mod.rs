@@ -3,7 +3,7 @@
 //! own, and two syncs.
 //!
 //! This way knows one story: the command starts, and ends within [`BRIEF`] with nothing left behind. Whatever else happens, it leaves to the
-//! ordinary [`Shim`]: the whole order if the command has not run, or else the process as it is, even one that has ended. While the command runs,
+//! ordinary shim: the whole order if the command has not run, or else the process as it is, even one that has ended. While the command runs,
 //! it touches no disk.
 
 mod command;
