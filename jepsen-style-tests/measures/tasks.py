@@ -11,7 +11,7 @@ def machine_cpu_s():
 
 
 def stolen_s():
-    """Time for which the host of a virtual machine has given its cores to others."""
+    """Time for which the host of a virtual machine has used its cores, as for its disk."""
     return int(pathlib.Path("/proc/stat").read_text().split()[8]) / 100
 
 

@@ -7,10 +7,11 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::Timespec;
 
 use super::arrivals::{Arrivals, Ordered};
+use super::core::Launch;
 use super::part::Rank;
 use super::spawn::Started;
 use super::staying::Line;
-use crate::shim::brief::BRIEF;
+use crate::shim::brief::{BRIEF, Task};
 use crate::shim::record::Outcome;
 
 /// After this time a task is watched like any other rank. Its shim has noticed a little earlier.
@@ -19,6 +20,10 @@ const LASTS: Duration = BRIEF.saturating_add(Duration::from_millis(10));
 const NEW_SHIM: Duration = Duration::from_millis(2);
 /// How long ends are gathered for the core, which looks at all attempts for each news.
 const GATHER: Duration = Duration::from_millis(10);
+/// The ends of more tasks than this that start together wait for each other on their way to the disk.
+const BUSY: usize = 16;
+/// How long ends go to one journal, and for how many starts.
+const JOURNAL: (Duration, usize) = (Duration::from_secs(10), 4_000);
 
 pub struct Briefs {
     arrivals: Arrivals,
@@ -27,12 +32,38 @@ pub struct Briefs {
     told: Instant,
     /// With fewer under way, a further shim is of use.
     enough: usize,
+    /// Its name, its first use, and the starts since.
+    journal: Option<(u64, Instant, usize)>,
+    /// More than [`BUSY`] are being started.
+    is_busy: bool,
 }
 
 impl Briefs {
     pub fn new(arrivals: Arrivals) -> Self {
-        let enough = 2 * std::thread::available_parallelism().map_or(1, usize::from);
-        Self { arrivals, running: Vec::new(), ended: Vec::new(), told: Instant::now(), enough }
+        let enough = 8 * std::thread::available_parallelism().map_or(1, usize::from);
+        Self {
+            arrivals,
+            running: Vec::new(),
+            ended: Vec::new(),
+            told: Instant::now(),
+            enough,
+            journal: None,
+            is_busy: false,
+        }
+    }
+
+    /// The launcher is about to start so many attempts, of which this is the first.
+    pub fn begin(&mut self, token: u64, count: usize) {
+        self.journal.take_if(|(_, since, starts)| since.elapsed() >= JOURNAL.0 || *starts >= JOURNAL.1);
+        self.journal.get_or_insert((token, Instant::now(), 0)).2 += count;
+        self.is_busy = count > BUSY;
+    }
+
+    /// What the short way needs. `None` = this attempt can't go that way.
+    pub fn task(&self, Launch { lease, deadline, open, .. }: &Launch) -> Option<Task> {
+        let (journal, ..) = self.journal.filter(|_| lease.array_job_id != 0 && *open && lease.ranks == 1)?;
+        let (array, token, rank) = (lease.array_job_id, lease.token, lease.first_rank);
+        Some(Task { array, token, rank, deadline: *deadline, journal, gathers: self.is_busy })
     }
 
     pub fn add(&mut self, attempt: Ordered, line: Line) {

@@ -16,6 +16,8 @@ use crate::shim::record::{self, Ended, Outcome, Pid, is_gone};
 
 /// How long a journal stays at least: twice as long as Linux keeps the records unwritten.
 const STAYS: Duration = Duration::from_secs(60);
+/// Ends of a journal whose control groups are looked for.
+const LAST: usize = 256;
 
 /// Writes the exit records that a power cut has taken: those that the leader lacks, and those that registrations repeat.
 pub fn restore(attempts: &Attempts, fence: &Content) -> io::Result<()> {
@@ -45,9 +47,8 @@ pub fn tidy(attempts: &Attempts, is_settled: impl Fn(u64) -> bool) {
     let is_over = |end: &End| is_settled(end.token) || attempts.dir(end.token).try_exists().is_ok_and(|exists| !exists);
     for path in all(attempts).unwrap_or_default().into_iter().filter(|path| is_old(path).unwrap_or(false)) {
         let Some(ends) = ends_in(&path).ok().filter(|ends| ends.iter().all(is_over)) else { continue };
-        if let Some(last) = ends.last() {
-            remove_groups(&attempts.rank_dir(last.token, last.rank));
-        }
+        // A shim's last task has not been followed by many.
+        ends.iter().rev().take(LAST).for_each(|end| remove_groups(&attempts.rank_dir(end.token, end.rank)));
         let _ = fs::remove_file(path);
     }
 }
@@ -63,9 +64,10 @@ fn remove_groups(rank_dir: &Path) {
 fn is_old(path: &Path) -> io::Result<bool> {
     let file = File::open(path)?;
     let age = file.metadata()?.modified()?.elapsed().unwrap_or_else(|ahead| ahead.duration());
-    Ok(age >= STAYS && flock(&file, FlockOperation::NonBlockingLockShared).is_ok())
+    Ok(age >= STAYS && flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok())
 }
 
+/// With the files of their marks, in which no end is found.
 fn all(attempts: &Attempts) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(attempts.root().join(journal::DIR)) {
         Err(error) if is_gone(&error) => Ok(Vec::new()),
@@ -89,11 +91,11 @@ mod tests {
     fn a_journal_stays_until_it_is_old_and_free_and_the_leader_has_its_ends() {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
-        let mut journal = Journal::begin(attempts.root(), 1).unwrap();
-        (1..=3).for_each(|token| journal.add(&end(token)).unwrap());
+        let mut journal = Journal::open(attempts.root(), 1).unwrap();
+        (1..=3).for_each(|token| journal.add(&end(token), false).unwrap());
         // The output of the first one was removed.
         (2..=3).for_each(|token| fs::create_dir_all(attempts.rank_dir(token, 0)).unwrap());
-        let (path, group) = (all(&attempts).unwrap().remove(0), dir.path().join("group"));
+        let (path, group) = (attempts.root().join(journal::DIR).join("1"), dir.path().join("group"));
         fs::create_dir(&group).unwrap();
         Pid { number: i32::MAX, start: 0 }.write(&attempts.rank_dir(3, 0), 0, std::slice::from_ref(&group)).unwrap();
         let stays = |age: Duration, settled: &[u64]| {
@@ -116,8 +118,8 @@ mod tests {
     fn no_attempt_comes_back_whose_output_was_removed() {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
-        let mut journal = Journal::begin(attempts.root(), 1).unwrap();
-        (1..=2).for_each(|token| journal.add(&end(token)).unwrap());
+        let mut journal = Journal::open(attempts.root(), 1).unwrap();
+        (1..=2).for_each(|token| journal.add(&end(token), false).unwrap());
         let mut fence = Content::default();
         fence.add(2, crate::agent::fence::Live::of(&proto::v1::DesiredLease::default()));
         restore(&attempts, &fence).unwrap();

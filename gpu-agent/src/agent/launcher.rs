@@ -36,7 +36,6 @@ use super::ports::Ports;
 use super::spawn::{Fault, Makers, Prepared, Started, spawn};
 use super::staying::Staying;
 use super::{Error, attached, program, unheard, unseen};
-use crate::shim::brief::Task;
 use crate::shim::descriptors;
 use crate::shim::inside::DEVICES;
 use crate::shim::record::{Containment, Inside, Mount, Spec, User, Warning};
@@ -286,6 +285,9 @@ impl Launcher {
             }
             return;
         }
+        if let Some((first, _)) = taken.first() {
+            self.briefs.begin(first.lease.token, taken.len());
+        }
         for (launch, user) in taken {
             if let Err(fault) = self.start(&launch, user.as_ref()) {
                 self.cpus.give_back(launch.lease.token);
@@ -458,9 +460,7 @@ impl Launcher {
         };
         let owner = user.filter(|_| setup.accounts.are_apart());
         let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
-        let task = Task { array: lease.array_job_id, token, rank, deadline: launch.deadline };
-        let task = Some(task).filter(|task| task.array != 0 && launch.open && lease.ranks == 1);
-        Ok(Prepared { dir, lock, spec, page: (launch.deadline, launch.open), task })
+        Ok(Prepared { dir, lock, spec, page: (launch.deadline, launch.open), task: self.briefs.task(launch) })
     }
 
     fn inside(&self, token: u64, root: &Root, body: &v1::JobBody) -> Inside {

@@ -1,13 +1,14 @@
-//! Journals of ends. The exit record of a [brief](super::brief) task is not synced: a line in its shim's journal is, which costs a quarter as
-//! much. After a power cut the agent writes the record anew from that line.
+//! Journals of ends. The exit record of a [brief](super::brief) task is not synced: a line in a journal is, before the end is told. After a
+//! power cut the agent writes the record anew from that line.
 //!
-//! `attempts/ends/TOKEN` is named after its first attempt, and locked while it is written. It has lines `CRC32 JSON`, then zeros: all its
-//! blocks are there from the start, so that a sync writes nothing but the line.
+//! All shims of an agent add to one journal, so that one sync does for many. `attempts/ends/TOKEN` has lines `CRC32 JSON`. In `TOKEN.synced`
+//! shims tell each other how much of it is on disk. No shim waits for another one, which may be stopped: in doubt it syncs itself.
 
 use std::fs::{DirBuilder, File, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::io::{self, Seek, Write};
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,8 @@ use super::record::Ended;
 
 /// Within the directory of all attempts.
 pub const DIR: &str = "ends";
-const BYTES: usize = 64 << 10;
+/// How long an end waits for others on a busy machine, and again for a sync that another shim has begun.
+const GATHER: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct End {
@@ -25,38 +27,87 @@ pub struct End {
     pub ended: Ended,
 }
 
+/// It is not removed while this is kept.
 pub struct Journal {
-    attempts: PathBuf,
+    pub name: u64,
     file: File,
-    length: usize,
+    inode: u64,
+    marks: File,
+}
+
+/// A length of the journal, by its place among the marks.
+#[derive(Clone, Copy)]
+enum Mark {
+    Syncing = 0,
+    Synced = 16,
 }
 
 impl Journal {
-    /// `attempts`: the directory of all attempts; `token`: of the first one that it is for.
-    pub fn begin(attempts: &Path, token: u64) -> io::Result<Self> {
+    /// `attempts`: the directory of all attempts; `name`: a token, which names no journal of another agent's time.
+    pub fn open(attempts: &Path, name: u64) -> io::Result<Self> {
         let dir = attempts.join(DIR);
         match DirBuilder::new().mode(0o700).create(&dir) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(dir.join(token.to_string()))?;
-        flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        file.write_all(&vec![0; BYTES])?;
-        file.sync_all()?;
-        [&dir, attempts].iter().try_for_each(|dir| File::open(dir)?.sync_all())?;
-        Ok(Self { attempts: attempts.to_owned(), file, length: 0 })
+        let path = dir.join(name.to_string());
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(&path)?;
+        flock(&file, FlockOperation::NonBlockingLockShared)?;
+        let marks = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path.with_extension("synced"))?;
+        let journal = Self { name, inode: file.metadata()?.ino(), file, marks };
+        if journal.marked(Mark::Synced) == 0 {
+            journal.file.sync_all()?;
+            [&dir, attempts].iter().try_for_each(|dir| File::open(dir)?.sync_all())?;
+        }
+        Ok(journal)
     }
 
-    /// Returns once it is on disk. After an error nothing more may be added.
-    pub fn add(&mut self, end: &End) -> io::Result<()> {
+    /// Returns once it is on disk. `gathers`: other ends are about to come. After an error nothing more may be added.
+    pub fn add(&mut self, end: &End, gathers: bool) -> io::Result<()> {
         let text = serde_json::to_string(end)?;
-        let line = format!("{:08x} {text}\n", crc32fast::hash(text.as_bytes()));
-        if self.length + line.len() > BYTES {
-            *self = Self::begin(&self.attempts, end.token)?;
+        // The first line end parts it from half a line that a full disk may have left.
+        let line = format!("\n{:08x} {text}\n", crc32fast::hash(text.as_bytes()));
+        if self.file.write(line.as_bytes())? < line.len() {
+            return Err(io::ErrorKind::StorageFull.into());
         }
-        self.file.write_all_at(line.as_bytes(), self.length as u64)?;
-        self.length += line.len();
-        self.file.sync_data()
+        let own = self.file.stream_position()?;
+        if gathers {
+            std::thread::sleep(GATHER);
+            if self.marked(Mark::Synced) < own && self.marked(Mark::Syncing) >= own {
+                std::thread::sleep(GATHER);
+            }
+            if self.marked(Mark::Synced) >= own {
+                return Ok(());
+            }
+        }
+        let length = self.file.metadata()?.len();
+        self.mark(Mark::Syncing, length);
+        self.file.sync_data()?;
+        self.mark(Mark::Synced, length);
+        Ok(())
+    }
+
+    /// A mark that is lost, or set back by a slower shim, costs a sync.
+    fn mark(&self, mark: Mark, length: u64) {
+        let _ = self.marks.write_at(&self.sealed(length).to_ne_bytes(), mark as u64);
+    }
+
+    /// 0 = there is none, or it is being written.
+    fn marked(&self, mark: Mark) -> u64 {
+        let mut bytes = [0; size_of::<u128>()];
+        let _ = self.marks.read_exact_at(&mut bytes, mark as u64);
+        let found = u128::from_ne_bytes(bytes);
+        if self.sealed(found as u64) == found { found as u64 } else { 0 }
+    }
+
+    fn sealed(&self, length: u64) -> u128 {
+        u128::from(!length ^ self.inode) << 64 | u128::from(length)
     }
 }
 
@@ -84,26 +135,46 @@ pub(crate) mod tests {
         End { token, rank: 0, ended: Ended { outcome, wall_ms: token, left: Vec::new() } }
     }
 
-    /// The bytes of each journal with so many ends in all, the first one first.
-    fn written(count: u64) -> Vec<Vec<u8>> {
+    /// A journal to which so many shims have added so many ends each, all at once.
+    fn written(shims: u64, each: u64) -> Vec<u8> {
         let attempts = tempfile::tempdir().unwrap();
-        let mut journal = Journal::begin(attempts.path(), 1).unwrap();
-        (1..=count).for_each(|token| journal.add(&end(token)).unwrap());
-        (1..=count).filter_map(|token| fs::read(attempts.path().join(DIR).join(token.to_string())).ok()).collect()
+        let add = |shim: u64| {
+            let mut journal = Journal::open(attempts.path(), 1).unwrap();
+            (1..=each).for_each(|nth| journal.add(&end(shim * each + nth), true).unwrap());
+        };
+        std::thread::scope(|scope| (0..shims).for_each(|shim| drop(scope.spawn(move || add(shim)))));
+        fs::read(attempts.path().join(DIR).join("1")).unwrap()
     }
 
     #[test]
-    fn a_full_journal_is_followed_by_another_and_none_grows() {
-        let journals = written(400);
-        assert_eq!(journals.iter().map(Vec::len).collect::<Vec<_>>(), [BYTES; 2]);
-        assert!(journals.iter().flat_map(|bytes| read(bytes)).eq((1..=400).map(end)));
+    fn shims_that_add_at_once_lose_no_end() {
+        let mut ends: Vec<End> = read(&written(8, 20)).collect();
+        ends.sort_by_key(|end| end.token);
+        assert!(ends.into_iter().eq((1..=160).map(end)));
+    }
+
+    #[test]
+    fn a_shim_syncs_itself_unless_another_has_finished_that() {
+        let attempts = tempfile::tempdir().unwrap();
+        let [mut ours, theirs] = [(); 2].map(|()| Journal::open(attempts.path(), 1).unwrap());
+        let length = || theirs.file.metadata().unwrap().len();
+        // The other one was stopped within its sync.
+        theirs.mark(Mark::Syncing, 9_000);
+        ours.add(&end(1), true).unwrap();
+        assert_eq!(theirs.marked(Mark::Synced), length());
+        theirs.mark(Mark::Synced, 9_000);
+        ours.add(&end(2), true).unwrap();
+        assert_eq!(theirs.marked(Mark::Synced), 9_000, "no sync was needed");
+        theirs.marks.write_all_at(&[0xff], Mark::Synced as u64 + 2).unwrap();
+        ours.add(&end(3), true).unwrap();
+        assert_eq!(theirs.marked(Mark::Synced), length(), "half a mark is none");
     }
 
     #[test]
     fn damage_costs_the_lines_that_it_touches_and_invents_no_end() {
-        let whole = written(8).remove(0);
-        proptest!(|(at in 0..1_600_usize, damage in prop::collection::vec(any::<u8>(), 0..40))| {
-            let mut bytes = whole[..2_000].to_vec();
+        let whole = written(1, 8);
+        proptest!(|(at in 0..whole.len() - 40, damage in prop::collection::vec(any::<u8>(), 0..40))| {
+            let mut bytes = whole.clone();
             bytes[at..][..damage.len()].copy_from_slice(&damage);
             let found: Vec<End> = read(&bytes).collect();
             prop_assert!(found.len() >= 6 && found.iter().all(|found| *found == end(found.token) && found.token <= 8));

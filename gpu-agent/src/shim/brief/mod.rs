@@ -60,6 +60,10 @@ pub struct Task {
     pub rank: u32,
     /// As in the control page.
     pub deadline: u64,
+    /// The name of the journal for its end.
+    pub journal: u64,
+    /// So many are started that their ends can share a sync.
+    pub gathers: bool,
 }
 
 impl Task {
@@ -85,7 +89,7 @@ impl Brief {
     pub(super) fn watch(&mut self, mut order: Order, task: Task, me: record::Pid) -> io::Result<Option<Outcome>> {
         if self.array != task.array {
             self.row = None;
-            (self.array, self.row) = (task.array, Row::begin(&order, task).ok());
+            (self.array, self.row) = (task.array, Row::begin(&order.spec).ok());
         }
         let own_groups = order.spec.limits.groups.clone();
         let Some((mut row, mut running)) = self.row.take().and_then(|mut row| {
@@ -125,7 +129,8 @@ struct Row {
     /// The list of this process's children in /proc.
     children: File,
     groups: Option<Groups>,
-    journal: Journal,
+    /// `None` = none is open.
+    journal: Option<Journal>,
     /// A `pid` record that names the present groups, and the CPU time in it. Further tasks get a link to it.
     noted: Option<(PathBuf, u64)>,
 }
@@ -143,9 +148,10 @@ struct Running {
 }
 
 impl Row {
-    fn begin(order: &Order, task: Task) -> io::Result<Self> {
-        let attempts = order.dir.ancestors().nth(2);
-        let attempts = attempts.filter(|_| order.spec.user.is_none() || Starter::is_safe_for_users());
+    fn begin(spec: &Spec) -> io::Result<Self> {
+        if spec.user.is_some() && !Starter::is_safe_for_users() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         let listen = |signals: &[Signal]| {
             SignalFd::with_flags(
                 &signals.iter().copied().collect::<SigSet>(),
@@ -153,7 +159,7 @@ impl Row {
             )
         };
         Ok(Self {
-            journal: Journal::begin(attempts.ok_or(io::ErrorKind::Unsupported)?, task.token)?,
+            journal: None,
             starter: Starter::new()?,
             signals: Signals::of_shim(),
             alarm: Alarm::new()?,
@@ -171,6 +177,9 @@ impl Row {
             (self.groups, self.noted) = (None, None);
         }
         let Order { dir, spec, .. } = order;
+        if self.journal.as_ref().is_none_or(|journal| journal.name != task.journal) {
+            self.journal = Some(Journal::open(dir.ancestors().nth(2)?, task.journal).ok()?);
+        }
         self.note(dir, spec, me).ok()?;
         let groups = self.groups.get_or_insert_with(|| Groups::new(spec));
         (!spec.limits.must_close || groups.holds(Resource::Devices)).then_some(())?;
@@ -238,7 +247,7 @@ impl Row {
         poll(&mut [PollFd::new(&self.others, PollFlags::IN)], Some(&Timespec::default())) != Ok(0)
     }
 
-    /// Records the end, and reaps the process. `None` = memory was short, or the disk refuses.
+    /// Records the end, and reaps the process. `None` = memory was short. An end that the disk refuses is told all the same.
     fn finish(
         &mut self,
         order: &Order,
@@ -257,7 +266,8 @@ impl Row {
         let outcome = Outcome::Exited { exit, cause: Cause::Own, at, used };
         let end =
             End { token: task.token, rank: task.rank, ended: Ended { outcome, wall_ms: wall_ms(), left: Vec::new() } };
-        self.journal.add(&end).and_then(|()| end.ended.show(&order.dir)).ok()?;
+        self.journal.take_if(|journal| journal.add(&end, task.gathers).is_err());
+        let _ = if self.journal.is_some() { end.ended.show(&order.dir) } else { end.ended.write(&order.dir) };
         let _ = waitpid(running.pid, None);
         if !groups.are_as_new() {
             self.groups = None;
