@@ -330,7 +330,7 @@ impl Core {
             }
             Event::Began { token, at } => {
                 if let Some(part) = self.parts.get_mut(&token) {
-                    part.began_at = Some(at);
+                    part.date_start(at);
                 }
             }
             Event::Launched { token, port, ranks } => {

@@ -123,8 +123,6 @@ pub struct Part {
     pub apart: Option<String>,
     /// What this machine lacks for it; may be empty.
     lacks: Option<String>,
-    /// When it started, if its shim has not told that at once.
-    pub began_at: Option<u64>,
     /// The image of its container is not here yet.
     fetches: bool,
     /// It is a task of an array.
@@ -161,7 +159,6 @@ impl Part {
             root: None,
             apart: None,
             lacks: None,
-            began_at: None,
             fetches: false,
             is_task: lease.array_job_id != 0,
             started_at: 0,
@@ -234,9 +231,14 @@ impl Part {
         if let Some(known) = self.ranks.get_mut(local) {
             known.becomes(rank);
         }
-        if !had_started && self.has_started() {
-            self.started_at = self.began_at.unwrap_or(started_at);
+        if !had_started && self.has_started() && self.started_at == 0 {
+            self.started_at = started_at;
         }
+    }
+
+    /// It runs since then, although its shim has not told that yet.
+    pub fn date_start(&mut self, at: u64) {
+        self.started_at = at;
     }
 
     /// The part has ended, and the leader knows.
