@@ -7,6 +7,7 @@ use proto::{reason, v1};
 
 pub use super::events::{Action, Event, Launch, Listing};
 use super::fence::Live;
+use super::finished::Finished;
 use super::lease::Keeper;
 use super::left_alone::LeftAlone;
 use super::part::{Part, Rank, Say};
@@ -35,26 +36,6 @@ enum Registration {
     Due,
     Asked(Listing),
     Done,
-}
-
-#[derive(Default)]
-struct Finished {
-    /// As told at `at`.
-    exits: Vec<v1::RankExit>,
-    consumed: v1::Consumption,
-    at: u64,
-}
-
-impl Finished {
-    fn of(part: &Part, now: u64) -> Self {
-        Self { exits: part.exits(now), consumed: part.consumed(), at: now }
-    }
-
-    fn told(&self, token: u64, now: u64) -> v1::FinishedPart {
-        let mut exits = self.exits.clone();
-        super::ages::age(&mut exits, now.saturating_sub(self.at));
-        v1::FinishedPart { token, exits, consumed: Some(self.consumed) }
-    }
 }
 
 pub struct Core {
