@@ -86,7 +86,12 @@ impl Journal {
                 return Ok(());
             }
         }
-        let length = self.file.metadata()?.len();
+        let file = self.file.metadata()?;
+        if file.nlink() == 0 {
+            // It was deleted, and no agent would find the line.
+            return Err(io::ErrorKind::NotFound.into());
+        }
+        let length = file.len();
         self.mark(Mark::Syncing, length);
         self.file.sync_data()?;
         self.mark(Mark::Synced, length);
@@ -168,6 +173,16 @@ pub(crate) mod tests {
         theirs.marks.write_all_at(&[0xff], Mark::Synced as u64 + 2).unwrap();
         ours.add(&end(3), true).unwrap();
         assert_eq!(theirs.marked(Mark::Synced), length(), "half a mark is none");
+    }
+
+    #[test]
+    fn an_end_in_a_journal_that_was_deleted_is_not_on_disk() {
+        let attempts = tempfile::tempdir().unwrap();
+        let mut journal = Journal::open(attempts.path(), 1).unwrap();
+        journal.add(&end(1), true).unwrap();
+        fs::remove_dir_all(attempts.path().join(DIR)).unwrap();
+        assert!(journal.add(&end(2), true).is_err());
+        Journal::open(attempts.path(), 1).unwrap().add(&end(3), true).unwrap();
     }
 
     #[test]
