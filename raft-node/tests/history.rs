@@ -329,6 +329,7 @@ async fn run_tasks(replica: &Replica, array: JobId, tasks: u32) {
         enforced: Default::default(),
         devices: Default::default(),
         linked: Default::default(),
+        began_ms: Default::default(),
     };
     let Reply::Registered { node, epoch } = propose(replica, Command::RegisterNode(Box::new(register))).await else {
         panic!("a registration");

@@ -139,6 +139,7 @@ fn machine() -> RegisterNode {
         enforced: Default::default(),
         devices: Default::default(),
         linked: Default::default(),
+        began_ms: Default::default(),
     }
 }
 

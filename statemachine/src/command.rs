@@ -454,6 +454,9 @@ pub struct RegisterNode {
     /// As in the node's record.
     #[serde(with = "Grown::<84>")]
     pub linked: Linked,
+    /// Real time at which parts started that are running or finished, where the agent knows it.
+    #[serde(with = "Grown::<102>")]
+    pub began_ms: BTreeMap<Token, u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

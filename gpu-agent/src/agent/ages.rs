@@ -28,14 +28,20 @@ pub async fn register(client: &Client, request: v1::RegisterRequest) -> Result<v
     let made = boot_ms();
     let call = client.leader_call(|transport| {
         let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
-        request.finished.iter_mut().for_each(|part| age(&mut part.exits, passed));
+        request.running.iter_mut().for_each(|part| add(&mut part.started_ago_ms, passed));
+        request.finished.iter_mut().for_each(|part| age_finished(part, passed));
         async move { AgentsClient::new(transport).max_decoding_message_size(MAX_MESSAGE).register(request).await }
     });
     call.await
 }
 
-/// Makes exits older by `passed` ms.
-pub fn age(exits: &mut [v1::RankExit], passed: u64) {
+/// Makes its start and its exits older by `passed` ms.
+pub fn age_finished(part: &mut v1::FinishedPart, passed: u64) {
+    add(&mut part.started_ago_ms, passed);
+    age(&mut part.exits, passed);
+}
+
+fn age(exits: &mut [v1::RankExit], passed: u64) {
     exits.iter_mut().for_each(|exit| add(&mut exit.ended_ago_ms, passed));
 }
 

@@ -536,6 +536,7 @@ impl Core {
                     job_id: part.job_id,
                     gpu_uuids: part.gpus.clone(),
                     started: part.has_started(),
+                    started_ago_ms: part.started_ago_ms(now),
                     devices: part.devices.clone(),
                 });
             } else if part.is_dead() || never {

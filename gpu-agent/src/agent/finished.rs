@@ -10,17 +10,19 @@ pub struct Finished {
     /// As told at `at`.
     pub exits: Vec<v1::RankExit>,
     pub consumed: v1::Consumption,
+    pub started_ago_ms: u64,
     pub at: u64,
 }
 
 impl Finished {
     pub fn of(part: &Part, now: u64) -> Self {
-        Self { exits: part.exits(now), consumed: part.consumed(), at: now }
+        Self { exits: part.exits(now), consumed: part.consumed(), started_ago_ms: part.started_ago_ms(now), at: now }
     }
 
     pub fn told(&self, token: u64, now: u64) -> v1::FinishedPart {
-        let mut exits = self.exits.clone();
-        ages::age(&mut exits, now.saturating_sub(self.at));
-        v1::FinishedPart { token, exits, consumed: Some(self.consumed) }
+        let (exits, consumed) = (self.exits.clone(), Some(self.consumed));
+        let mut part = v1::FinishedPart { token, exits, consumed, started_ago_ms: self.started_ago_ms };
+        ages::age_finished(&mut part, now.saturating_sub(self.at));
+        part
     }
 }

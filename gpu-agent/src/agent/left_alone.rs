@@ -46,7 +46,7 @@ impl LeftAlone {
         self.attempts.iter().filter_map(|(token, listed)| {
             let Live { job_id, gpus, devices, .. } = listed.as_ref()?.live.clone();
             let devices = devices.into_iter().collect();
-            Some(v1::RunningPart { token: *token, job_id, gpu_uuids: gpus, started: false, devices })
+            Some(v1::RunningPart { token: *token, job_id, gpu_uuids: gpus, devices, ..Default::default() })
         })
     }
 

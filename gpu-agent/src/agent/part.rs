@@ -63,6 +63,14 @@ impl Rank {
         self
     }
 
+    /// When it started, by its exit record; `None` = that does not tell.
+    pub fn started_at(&self) -> Option<u64> {
+        match self {
+            Rank::Ended(Outcome::Exited { at: at @ 1.., used, .. }) => Some(at.saturating_sub(used.run_ms)),
+            _ => None,
+        }
+    }
+
     /// How the rank ended, why, and when (0 = not known).
     fn exit(&self) -> Option<(Exit, &'static str, u64)> {
         match self {
@@ -127,7 +135,7 @@ pub struct Part {
     fetches: bool,
     /// It is a task of an array.
     is_task: bool,
-    /// When the last rank started, in ms of CLOCK_BOOTTIME; 0 = not yet, or before this agent.
+    /// When the last rank started, in ms of CLOCK_BOOTTIME; 0 = not yet, or not known.
     started_at: u64,
     on_gpus: OnGpus,
     told: Told,
@@ -224,10 +232,7 @@ impl Part {
     /// Takes in a newer state of a rank.
     pub fn see(&mut self, local: usize, rank: Rank, now: u64) {
         let had_started = self.has_started();
-        let started_at = match &rank {
-            Rank::Ended(Outcome::Exited { at: at @ 1.., used, .. }) => at.saturating_sub(used.run_ms),
-            _ => now,
-        };
+        let started_at = rank.started_at().unwrap_or(now);
         if let Some(known) = self.ranks.get_mut(local) {
             known.becomes(rank);
         }
@@ -236,9 +241,14 @@ impl Part {
         }
     }
 
-    /// It runs since then, although its shim has not told that yet.
+    /// It runs since then, although its shim has not told this agent so.
     pub fn date_start(&mut self, at: u64) {
         self.started_at = at;
+    }
+
+    /// 0 = it has not started, or it is not known when.
+    pub fn started_ago_ms(&self, now: u64) -> u64 {
+        if self.started_at == 0 || !self.has_started() { 0 } else { now.saturating_sub(self.started_at).max(1) }
     }
 
     /// The part has ended, and the leader knows.
@@ -371,8 +381,7 @@ impl Part {
             Say::Fetching => What::Fetching(v1::Fetching {}),
             Say::Prepared { port } => What::Prepared(v1::Prepared { port: *port }),
             Say::Started { port } => {
-                let started_ago_ms = if self.started_at == 0 { 0 } else { now.saturating_sub(self.started_at).max(1) };
-                What::Started(v1::Started { port: *port, started_ago_ms })
+                What::Started(v1::Started { port: *port, started_ago_ms: self.started_ago_ms(now) })
             }
             Say::Exited { ranks, released } => {
                 let consumed = released.then(|| self.consumed());

@@ -27,13 +27,15 @@ struct Page {
     /// Length of `held`; 0 = empty.
     held_bytes: AtomicU64,
     held: [AtomicU8; HELD_BYTES],
+    /// When the rank's command started, in ms of CLOCK_BOOTTIME; 0 = not yet, or the shim is of an earlier release.
+    started_at: AtomicU64,
     /// Number of a process that the shim may not kill; 0 = none.
     spared: AtomicU64,
     /// Time limit of the rank in ms, plus one; 0 = the limit in the rank's spec holds.
     limit: AtomicU64,
 }
 
-const HELD_BYTES: usize = BYTES - size_of::<[u64; 8]>();
+const HELD_BYTES: usize = BYTES - size_of::<[u64; 9]>();
 const _: () = assert!(size_of::<Page>() == BYTES);
 
 const UNIQUE: usize = 16;
@@ -189,6 +191,14 @@ impl Control {
 
     pub fn set_phase(&self, phase: Phase) {
         self.page().phase.store(phase as u64, Ordering::Release);
+    }
+
+    pub fn started_at(&self) -> Option<u64> {
+        Some(self.page().started_at.load(Ordering::Acquire)).filter(|at| *at > 0)
+    }
+
+    pub fn set_started_at(&self, at: u64) {
+        self.page().started_at.store(at, Ordering::Release);
     }
 
     /// Whether the page at `path` holds an outcome. It reads the file without a mapping: the file system may be

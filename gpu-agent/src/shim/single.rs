@@ -183,6 +183,7 @@ impl Shim {
         };
         shim.watch.adopt(first, started_ms);
         shim.deadline.keep_in_memory();
+        shim.control.set_started_at(started_ms);
         shim.ready(Phase::Started);
         Ok(shim)
     }
@@ -389,6 +390,7 @@ impl Shim {
             Answer::NotYet => Ok(()),
             Answer::Runs => {
                 self.starting = None;
+                self.control.set_started_at(boot_ms());
                 self.ready(Phase::Started);
                 self.step(Seen::Started)
             }

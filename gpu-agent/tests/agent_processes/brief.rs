@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use gpu_agent::shim::journal;
 use gpu_agent::shim::record::{self, Ended, Pid};
@@ -21,6 +22,7 @@ tests![
     a_brief_task_has_all_that_an_ordinary_one_has,
     a_brief_task_ends_as_it_ends_and_leaves_nothing,
     the_start_of_a_task_is_told_with_its_own_time,
+    the_next_agent_tells_when_tasks_started,
     a_task_that_lasts_is_watched_like_any_other,
     a_task_that_lasts_has_its_deadline_without_the_agent,
     a_task_whose_shim_is_ended_is_lost_and_has_no_result,
@@ -158,12 +160,36 @@ async fn the_start_of_a_task_is_told_with_its_own_time() {
     panic!("told {} ms after its start", age(&row));
 }
 
+async fn the_next_agent_tells_when_tasks_started() {
+    const AWAY_MS: u64 = 500;
+    let Some(mut row) = Row::new(982_700, &["root"]).await else { return };
+    let began = Instant::now();
+    row.begin(&task(), "sleep 60").await;
+    row.leader.started(row.token).await;
+    let lasts = row.token;
+    row.grant(lease(0), "sleep 60");
+    row.leader.started(row.token).await;
+    let ordinary = row.token;
+    row.leader.state().takes_no_reports = true;
+    row.briefly(&task(), "sleep 0.05").await;
+    row.site.kill_agent();
+    tokio::time::sleep(Duration::from_millis(AWAY_MS)).await;
+    row.site.start(&row.leader.addr);
+    let registered = row.leader.registered(2).await;
+    for token in [lasts, ordinary] {
+        let ago_ms = registered.running.iter().find(|part| part.token == token).unwrap().started_ago_ms;
+        assert!(ago_ms >= AWAY_MS && Duration::from_millis(ago_ms) <= began.elapsed(), "{token}: {ago_ms} ms ago");
+    }
+    let ended = registered.finished.iter().find(|part| part.token == row.token).unwrap();
+    assert!(ended.started_ago_ms > ended.exits[0].ended_ago_ms, "{ended:?}");
+}
+
 async fn a_task_that_lasts_is_watched_like_any_other() {
     let Some(mut row) = Row::new(983_000, &["root"]).await else { return };
     let saves = "trap 'echo saved; exit 9' TERM; echo up; until [ -e end ]; do sleep 0.02; done; exit 7";
     row.begin(&DesiredLease { ttl_ms: 3_000, kill_grace_ms: 700, ..task() }, saves).await;
     row.leader.started(row.token).await;
-    tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(row.log(), "up\n", "its lease is extended");
     let groups = record::groups(&row.dir());
     let end = row.cancel().await;

@@ -92,6 +92,7 @@ impl Machine {
             enforced: Default::default(),
             devices: Default::default(),
             linked: Default::default(),
+            began_ms: Default::default(),
         }
     }
 }

@@ -127,6 +127,7 @@ pub fn register(request: v1::RegisterRequest, present: Present) -> Result<Regist
         fields.refuse("machine.kill", format!("{:?}; pidns, cgroup or weak", machine.kill));
         statemachine::record::KillStrength::Weak
     });
+    let began_ms = began_ms(&request.running, &request.finished, present);
     let running = request.running.iter().map(|part| running(part, present, &mut fields)).collect();
     let finished = request
         .finished
@@ -163,6 +164,7 @@ pub fn register(request: v1::RegisterRequest, present: Present) -> Result<Regist
         enforced: if present.level < 2 { BTreeMap::new() } else { machine.enforced.into_iter().collect() },
         devices: devices(machine.devices, present),
         linked: linked(machine.linked_devices, present),
+        began_ms,
     })
 }
 
@@ -279,6 +281,13 @@ fn running(part: &v1::RunningPart, present: Present, fields: &mut Fields) -> Run
     }
 }
 
+fn began_ms(running: &[v1::RunningPart], finished: &[v1::FinishedPart], present: Present) -> BTreeMap<Token, u64> {
+    let running = running.iter().map(|part| (part.token, part.started_ago_ms));
+    let ages = running.chain(finished.iter().map(|part| (part.token, part.started_ago_ms)));
+    let starts = ages.map(|(token, ago_ms)| (Token(token), present.late_ms(ago_ms, START_AT_ONCE_MS)));
+    starts.filter(|(_, began_ms)| *began_ms > 0).collect()
+}
+
 fn rank_exit(exit: &v1::RankExit, present: Present, fields: &mut Fields) -> RankExit {
     let cause = words::parse_cause(&exit.cause).unwrap_or_else(|| {
         fields.refuse("exits.cause", format!("{:?} is no cause", exit.cause));
@@ -370,5 +379,17 @@ mod tests {
             report_item(item, Present { level: 2, real_ms: 100_000 }, &mut Fields::default()).unwrap().began_ms
         };
         assert_eq!([60_000, 10, 1, 0].map(began_ms), [40_000, 99_990, 0, 0]);
+    }
+
+    #[test]
+    fn a_registration_dates_the_starts_that_its_agent_knows() {
+        let running = [(1, 500), (2, 0)].map(|(token, started_ago_ms)| v1::RunningPart {
+            token,
+            started_ago_ms,
+            ..Default::default()
+        });
+        let finished = [v1::FinishedPart { token: 3, started_ago_ms: 9_000, ..Default::default() }];
+        let at = |level| began_ms(&running, &finished, Present { level, real_ms: 100_000 });
+        assert_eq!((at(2), at(1)), ([(Token(1), 99_500), (Token(3), 91_000)].into(), BTreeMap::new()));
     }
 }

@@ -171,6 +171,7 @@ impl Site {
             enforced: Default::default(),
             devices: Default::default(),
             linked: Default::default(),
+            began_ms: Default::default(),
         }
     }
 

@@ -502,6 +502,9 @@ fn reconcile(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode, id: 
     for token in tokens {
         let Some(job) = state.leases.get(&token).map(|lease| lease.value.task.job) else { continue };
         state.change_job(ctx, job, |state, ctx| {
+            if let Some(began_ms) = register.began_ms.get(&token) {
+                report::date_start(state, token, *began_ms);
+            }
             if let Some(started) = running.get(&token) {
                 keep(state, token, id, *started);
                 if !started {

@@ -142,8 +142,8 @@ fn orphan_gone(state: &mut State, ctx: &mut Ctx<'_>, node: NodeId, item: &Report
     Ok(())
 }
 
-/// `told_ms`: real time of the start; 0 = now.
-fn started(state: &mut State, token: Token, node: NodeId, port: u16, told_ms: u64) {
+/// Notes when the ranks of a part started. `told_ms`: real time; 0 = now.
+pub(super) fn date_start(state: &mut State, token: Token, told_ms: u64) {
     let (now_ms, level) = (state.meta.real_ms(), state.meta.level);
     state.leases.update(&token, |lease| {
         let lease = &mut lease.value;
@@ -151,6 +151,13 @@ fn started(state: &mut State, token: Token, node: NodeId, port: u16, told_ms: u6
             let began_ms = if told_ms == 0 { now_ms } else { told_ms.min(now_ms).max(lease.taken_ms()) };
             lease.told_start_ms = lease.told_start_ms.max(began_ms);
         }
+    });
+}
+
+fn started(state: &mut State, token: Token, node: NodeId, port: u16, told_ms: u64) {
+    date_start(state, token, told_ms);
+    state.leases.update(&token, |lease| {
+        let lease = &mut lease.value;
         if port > 0 && lease.parts.len() == 1 && lease.master.is_none() {
             lease.master = Some(Master { node, port });
         }
@@ -333,6 +340,10 @@ impl Lease {
     /// The last prepared part opens the barrier; the last started one makes the gang RUNNING.
     fn advance(&mut self, now_ms: u64) {
         if self.verdict.is_some() {
+            // The verdict has overtaken the news of the start: the attempt has run, though it never was RUNNING.
+            if self.told_start_ms != 0 && self.parts.iter().all(Part::started) {
+                self.started_ms.get_or_insert(now_ms);
+            }
             return;
         }
         if self.phase == LeasePhase::Prepare

@@ -128,6 +128,7 @@ pub const FIELDS: &[Field] = &[
     Field { number: 99, of: "Holds", name: "partners", level: 2 },
     Field { number: 100, of: "AttemptRow", name: "stay", level: 2 },
     Field { number: 101, of: "Ended", name: "unbegun", level: 2 },
+    Field { number: 102, of: "RegisterNode", name: "began_ms", level: 2 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

@@ -415,6 +415,11 @@ fn log_entries_are_encoded_as_they_were() {
         register.finished.iter_mut().for_each(|part| part.consumed = some);
         Some(Cmd { request: None, actor: "agent n".into(), body })
     });
+    let dated = commands().into_iter().filter_map(|mut body| {
+        let Command::RegisterNode(register) = &mut body else { return None };
+        register.began_ms = [(Token(5), 70_000)].into();
+        Some(Cmd { request: None, actor: "agent n".into(), body })
+    });
     for (sample, cmds) in [
         ("policy.site", [Command::SetPolicy(site), Command::SetTenant(users.into())].map(by_operator).into()),
         ("set_tenant.owners", vec![by_operator(Command::SetTenant(owned.into()))]),
@@ -431,6 +436,7 @@ fn log_entries_are_encoded_as_they_were() {
         ("update_job.needs", updates::needs()),
         ("submit_job.mail", commands().into_iter().filter_map(updates::with_mail).collect()),
         ("accounts", accounts::told()),
+        ("register_node.began_ms", dated.collect()),
     ] {
         let entry = Entry { level: 2, clock_ms: 1, wall_ms: 2, salt: 3, cmds };
         let bytes = codec::encode_entry(&entry);

@@ -198,6 +198,9 @@ pub fn registration(
             2 => register.dead.push(token),
             _ => {}
         }
+        if state.meta.level >= 2 && fate % 3 == 1 {
+            register.began_ms.insert(token, state.meta.real_ms().saturating_sub(u64::from(fate) * 10));
+        }
     }
     if fate.is_multiple_of(6) {
         let gpus = register.gpus.iter().take(2).map(|gpu| gpu.uuid).collect();

@@ -270,3 +270,47 @@ fn a_start_without_a_leader_has_its_own_time() {
     assert_eq!((lease.taken_ms(), lease.began_ms()), (granted_ms, Some(began_ms)));
     assert_eq!(lease.started_ms, Some(world.clock_ms), "by which its limit counts");
 }
+
+#[test]
+fn a_start_that_a_cancel_has_overtaken_is_kept() {
+    let mut world = World::new();
+    let (node, epoch) = world.register(machine("n1", 1, 2));
+    let [ran, declined] = [(); 2].map(|()| world.submit(one_gpu()));
+    let [token, other] = [ran, declined].map(|job| world.place(job, &[node]).expect("it fits"));
+    let began_ms = world.state.meta.real_ms() + 20;
+    world.wait(50);
+    for job in [ran, declined] {
+        world.run(Command::Cancel { job });
+    }
+    let item = ReportItem { token, what: PartReport::Started { port: 1 }, began_ms, consumed: Default::default() };
+    assert_eq!(world.report_item(node, epoch, item).map_err(|no| no.code), Err(Code::AlreadyDecided));
+    assert_eq!(world.report(node, token, ended(0, 1, 0)).map_err(|no| no.code), Err(Code::AlreadyDecided));
+    world.report(node, other, PartReport::Released).expect("a live part");
+    let end = |job| (world.shown(job), world.task(job).attempts[0].started_ms);
+    assert_eq!([end(ran), end(declined)], [("CANCELLED".into(), Some(began_ms)), ("CANCELLED".into(), None)]);
+}
+
+#[test]
+fn a_start_that_only_the_next_agent_tells_has_its_own_time() {
+    let mut world = World::new();
+    let (node, _) = world.register(machine("n1", 1, 3));
+    let jobs = [(); 3].map(|()| world.submit(one_gpu()));
+    let [runs, done, told] = jobs.map(|job| world.place(job, &[node]).expect("it fits"));
+    let granted_ms = world.state.meta.real_ms();
+    world.report(node, told, PartReport::Started { port: 1 }).expect("a live part");
+    world.wait(5_000);
+    let part = |token, job| RunningPart { token, job, gpus: Vec::new(), started: true, devices: Default::default() };
+    world.register(RegisterNode {
+        running: vec![part(runs, jobs[0]), part(told, jobs[2])],
+        finished: vec![FinishedPart {
+            token: done,
+            exits: exits(0, 1, 0, ExitCause::Own),
+            consumed: Default::default(),
+        }],
+        began_ms: [runs, done, told].map(|token| (token, granted_ms + 20)).into(),
+        ..machine("n1", 1, 3)
+    });
+    let began_ms = |token| world.state.leases.get(&token).expect("it runs").value.began_ms();
+    assert_eq!((began_ms(runs), began_ms(told)), (Some(granted_ms + 20), Some(granted_ms)));
+    assert_eq!(world.task(jobs[1]).attempts[0].started_ms, Some(granted_ms + 20));
+}

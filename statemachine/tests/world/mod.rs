@@ -266,6 +266,7 @@ pub fn machine(name: &str, seed: u8, gpus: u8) -> RegisterNode {
         enforced: Default::default(),
         devices: Default::default(),
         linked: Default::default(),
+        began_ms: Default::default(),
     }
 }
 

@@ -149,6 +149,7 @@ pub(super) fn commands() -> Vec<Command> {
             enforced: Default::default(),
             devices: Devices::default(),
             linked: Linked::default(),
+            began_ms: Default::default(),
         })),
         Command::GpuHealth(GpuHealthChange {
             node: NodeId(1),
