@@ -41,7 +41,7 @@ def hyperqueue_per_s(python, count, directory):
     return count / float(ran.stdout.split()[-1])
 
 
-def hq_per_s(program, count, cluster):
+def hq_per_s(program, count, cpus, cluster):
     """HyperQueue's own command, with a server and a worker for this round: no journal, and no files for output."""
     hq = [program, "--server-dir", tempfile.mkdtemp(dir=cluster.dir)]
     quiet = {"cwd": cluster.dir, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
@@ -50,7 +50,7 @@ def hq_per_s(program, count, cluster):
     daemons = [subprocess.Popen([*hq, "server", "start", "--host", "127.0.0.1"], **quiet)]
     try:
         cluster.until(lambda: run("server", "info"), "the server of hq")
-        daemons.append(subprocess.Popen([*hq, "worker", "start", "--cpus", "2"], **quiet))
+        daemons.append(subprocess.Popen([*hq, "worker", "start", "--cpus", str(cpus)], **quiet))
         run("worker", "wait", "1")
         began = time.monotonic()
         run("submit", "--array", f"1-{count}", "--stdout", "none", "--stderr", "none", "--wait", "true")
@@ -81,8 +81,8 @@ def tasks(options):
             whole, replicas, agents = (round((after - was) * 1e3 / count, 2) for after, was in zip(used(), before))
             peer = options.hyperqueue and hyperqueue_per_s(options.hyperqueue, count, cluster.dir)
             beside = {"hyperqueue_per_s": round(peer), "ratio": round(per_s / peer, 2)} if peer else {}
-            if hq := options.hq and hq_per_s(options.hq, count, cluster):
-                beside |= {"hq_per_s": round(hq), "hq_ratio": round(per_s / hq, 2)}
+            if hq := options.hq and hq_per_s(options.hq, count, options.hq_cpus, cluster):
+                beside |= {"hq_cpus": options.hq_cpus, "hq_per_s": round(hq), "hq_ratio": round(per_s / hq, 2)}
             say(figure="tasks", tasks=count, machines=len(cluster.agents), at_once=options.at_once, waiting=options.waiting or 0,
                 per_s=round(per_s), floor_per_s=round(floor), cpu_ms=whole, replicas_cpu_ms=replicas, agents_cpu_ms=agents,
                 stolen_cores=stolen_cores, **beside)
