@@ -19,7 +19,6 @@ use super::part::{Part, Rank};
 use super::shims::{Shims, sweep_pause};
 use crate::clock::boot_ms;
 use crate::shim::contain::Remains;
-use crate::shim::control::Control;
 use crate::shim::record::{self, Containment, is_damaged, is_gone};
 
 /// How long to wait for the `pid` file of a shim that the previous agent started just before it ended; it takes a few
@@ -256,11 +255,8 @@ fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
         }
         part.ranks[local as usize] = state;
     }
-    let started_at = |(rank, state): (u32, &Rank)| match state {
-        Rank::Started => Control::open(&site.attempts.rank_dir(token, rank).join(record::CONTROL)).ok()?.started_at(),
-        ended => ended.started_at(),
-    };
-    let starts: Option<Vec<u64>> = (kept.live.first_rank..).zip(&part.ranks).map(started_at).collect();
+    let started_at = |(local, rank): (u32, &Rank)| rank.started_at().or_else(|| site.shims.started_at((token, local)));
+    let starts: Option<Vec<u64>> = (0..).zip(&part.ranks).map(started_at).collect();
     part.date_start(starts.into_iter().flatten().max().unwrap_or(0));
     part.port = kept.port;
     part.open = kept.open || part.ranks.contains(&Rank::Started);

@@ -313,6 +313,12 @@ impl Shims {
         self.of(token).iter().map(|(_, shim)| shim.control.deadline()).min()
     }
 
+    /// When the rank's command started; `None` = its shim does not tell, or has ended.
+    pub fn started_at(&self, key: Key) -> Option<u64> {
+        let shim = self.lock().get(&key).cloned()?;
+        shim.control.started_at()
+    }
+
     /// The token and process number of each shim.
     pub fn pids(&self) -> Vec<(u64, i32)> {
         self.lock().iter().map(|(key, shim)| (key.0, shim.pid.number)).collect()
