@@ -1,9 +1,12 @@
 //! The fence file keeps an agent from starting an attempt twice, or an older attempt after a newer one. It is synced to
 //! disk before any process of an attempt starts; one write serves all starts of a reconcile.
 //!
-//! Format: a line `ares-fence VERSION CRC32`, then JSON. It is written whole and renamed into place, and the directory
-//! is synced. It notes its own inode, which each write changes: a copy that was put back, even over the file itself, is
-//! known by that.
+//! Format: a line `ares-fence VERSION CRC32`, then JSON. It is written whole into the next file, `fence.new`, which is synced
+//! and renamed into place. It notes its own inode, which each write changes: a copy that was put back, even over the file
+//! itself, is known by that.
+//!
+//! The next file is made ahead, and its name is synced then. So a start waits for one sync, and a power cut may undo the
+//! rename: a next file that is whole is the newer one.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::copied;
 use super::files::is_out_of_room;
-use crate::shim::record::{begin, settle};
+use crate::shim::record::{begin, fresh, settle, sync_dir};
 
 const FILE: &str = "fence";
 /// Reserved space for the fence file: removed when the disk is full, and made again once there is room.
@@ -146,12 +149,17 @@ pub enum Refusal {
 pub struct Fence {
     pub dir: PathBuf,
     pub content: Content,
+    /// The mark of the next file, if its name is on disk.
+    next: Option<String>,
 }
 
 impl Fence {
-    /// `fresh`: the directory was just made. A damaged file is moved aside and logged as an error.
-    pub fn open(dir: &Path, boot: &str, fresh: bool) -> io::Result<(Self, Found)> {
-        let path = dir.join(FILE);
+    /// `is_new`: the directory was just made. A damaged file is moved aside and logged as an error.
+    pub fn open(dir: &Path, boot: &str, is_new: bool) -> io::Result<(Self, Found)> {
+        let (path, newest) = (dir.join(FILE), newest(dir));
+        if newest != path {
+            with_spare(dir, || settle(&path, &File::open(&newest)?, true))?;
+        }
         let (content, found) = match fs::read(&path) {
             Ok(bytes) => match decode(&bytes) {
                 Ok((content, noted)) if copied::is_copy(&File::open(&path)?, &noted.file)? => {
@@ -173,14 +181,14 @@ impl Fence {
                     (Content::default(), Found::Damaged)
                 }
             },
-            Err(error) if error.kind() == io::ErrorKind::NotFound && fresh => (Content::default(), Found::Fresh),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && is_new => (Content::default(), Found::Fresh),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 tracing::error!(file = %path.display(), "the fence file is gone: the leader is told");
                 (Content::default(), Found::Damaged)
             }
             Err(error) => return Err(error),
         };
-        let mut fence = Self { dir: dir.to_owned(), content };
+        let mut fence = Self { dir: dir.to_owned(), content, next: None };
         fence.content.boot = boot.to_owned();
         fence.content.has_gaps = found == Found::Damaged;
         fence.save_if_room()?;
@@ -189,7 +197,7 @@ impl Fence {
 
     /// Saves, but tolerates a full disk, so that the agent can still look after its jobs. Use it only where nothing
     /// depends on the write.
-    pub fn save_if_room(&self) -> io::Result<()> {
+    pub fn save_if_room(&mut self) -> io::Result<()> {
         match self.save() {
             Err(error) if is_out_of_room(&error) => {
                 tracing::error!(dir = %self.dir.display(), %error, "the fence file is not written");
@@ -219,15 +227,39 @@ impl Fence {
         self.dir.join(FILE)
     }
 
-    /// Writes the file, and syncs it and its directory. On a full disk it uses the reserved space.
-    pub fn save(&self) -> io::Result<()> {
-        let path = self.path();
-        with_spare(&self.dir, || {
+    /// Writes the file so that it outlasts a power cut. On a full disk it uses the reserved space.
+    pub fn save(&mut self) -> io::Result<()> {
+        let (path, next, syncs) = (self.path(), self.next.take(), !planted(Bug::FenceNotSynced));
+        let write = || {
             let mut file = begin(&path)?;
-            file.write_all(&encode(&self.content, &copied::own_mark(&file)?)?)?;
-            settle(&path, &file, !planted(Bug::FenceNotSynced))
-        })
+            let mark = copied::own_mark(&file)?;
+            file.write_all(&encode(&self.content, &mark)?)?;
+            if next != Some(mark) {
+                return settle(&path, &file, syncs);
+            }
+            file.sync_all()?;
+            settle(&path, &file, false)
+        };
+        // Nothing starts after a write that failed, so the next agent must not go by it.
+        with_spare(&self.dir, write).inspect_err(|_| drop(fs::remove_file(fresh(&path))))
     }
+
+    /// Does one of the two syncs of the next save ahead.
+    pub fn prepare(&mut self) -> io::Result<()> {
+        if self.next.is_none() && !planted(Bug::FenceNotSynced) {
+            let mark = copied::own_mark(&begin(&self.path())?)?;
+            sync_dir(&self.dir)?;
+            self.next = Some(mark);
+        }
+        Ok(())
+    }
+}
+
+/// The file of an agent's directory that has its newest fence.
+pub fn newest(dir: &Path) -> PathBuf {
+    let path = dir.join(FILE);
+    let next = fresh(&path);
+    if fs::read(&next).is_ok_and(|bytes| decode(&bytes).is_ok()) { next } else { path }
 }
 
 /// Writes a small file of this directory. On a full disk it gives up the reserved space, and tries again.
@@ -295,6 +327,74 @@ mod tests {
         assert!(matches!(fence.check(6, &["g0".into()]), Err(Refusal::GpuNewer { newer: 7, .. })));
         fence.check(8, &["g0".into()]).unwrap();
         assert_eq!(fence.content.max_token, 7);
+    }
+
+    /// A fence whose last write, of token 7, was synced, and whose rename was undone. Returns the path of that write.
+    fn cut_before_the_rename(dir: &Path) -> PathBuf {
+        let (mut fence, _) = Fence::open(dir, "b1", true).unwrap();
+        let (path, older) = (fence.path(), dir.join("older"));
+        fs::hard_link(&path, &older).unwrap();
+        fence.prepare().unwrap();
+        fence.add(7, live(&["g0"]));
+        fence.save().unwrap();
+        fs::rename(&path, fresh(&path)).unwrap();
+        fs::rename(older, &path).unwrap();
+        fresh(&path)
+    }
+
+    #[test]
+    fn a_write_counts_though_a_power_cut_has_undone_its_rename() {
+        let dir = tempfile::tempdir().unwrap();
+        cut_before_the_rename(dir.path());
+        for _ in 0..2 {
+            let (mut fence, found) = Fence::open(dir.path(), "b2", false).unwrap();
+            assert_eq!((found, fence.check(7, &[])), (Found::Intact, Err(Refusal::StartedBefore { token: 7 })));
+            fence.prepare().unwrap();
+        }
+    }
+
+    #[test]
+    fn a_write_that_was_cut_short_does_not_count() {
+        for length in [0, 12, 60] {
+            let dir = tempfile::tempdir().unwrap();
+            File::options().write(true).open(cut_before_the_rename(dir.path())).unwrap().set_len(length).unwrap();
+            let (fence, found) = Fence::open(dir.path(), "b2", false).unwrap();
+            assert_eq!((found, fence.content.max_token), (Found::Intact, 0));
+        }
+    }
+
+    #[test]
+    fn a_next_file_from_a_copy_is_told() {
+        let dir = tempfile::tempdir().unwrap();
+        let (next, copy) = (cut_before_the_rename(dir.path()), dir.path().join("copy"));
+        // Longer than a tick of the clock that gives files their birth time.
+        std::thread::sleep(std::time::Duration::from_millis(30));
+        fs::copy(&next, &copy).unwrap();
+        fs::rename(copy, next).unwrap();
+        assert_eq!(Fence::open(dir.path(), "b2", false).unwrap().1, Found::Damaged);
+    }
+
+    #[test]
+    fn a_next_file_that_was_deleted_costs_no_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut fence, _) = Fence::open(dir.path(), "b1", true).unwrap();
+        fence.prepare().unwrap();
+        fs::remove_file(fresh(&fence.path())).unwrap();
+        fence.add(7, live(&[]));
+        fence.save().unwrap();
+        let (fence, found) = Fence::open(dir.path(), "b1", false).unwrap();
+        assert_eq!((found, fence.content.max_token), (Found::Intact, 7));
+    }
+
+    #[test]
+    fn a_write_that_failed_does_not_count() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut fence, _) = Fence::open(dir.path(), "b1", true).unwrap();
+        fs::remove_file(fence.path()).unwrap();
+        fs::create_dir(fence.path()).unwrap();
+        fence.add(7, live(&[]));
+        fence.save().unwrap_err();
+        assert_eq!(newest(dir.path()), fence.path());
     }
 
     #[test]

@@ -142,6 +142,7 @@ impl Launcher {
     /// Handles orders until the agent exits.
     pub fn run(mut self, orders: mpsc::Receiver<Order>) {
         let (mut next, mut is_behind) = (None, false);
+        self.prepare_fence();
         while let Some(order) = next.take().or_else(|| self.next_order(&orders, &mut is_behind)) {
             match order {
                 Order::Expect { set, leases } => self.expect(set, &leases),
@@ -149,6 +150,7 @@ impl Launcher {
                     next = gather(&orders, &mut set, &mut launches);
                     self.launch(set, launches);
                     self.briefs.leave();
+                    self.prepare_fence();
                     self.free_former();
                 }
                 Order::Forget(tokens) => {
@@ -169,6 +171,7 @@ impl Launcher {
                         tracing::warn!(%error, "the fence file: old output stays");
                     }
                     let _ = done.send(saved.is_ok());
+                    self.prepare_fence();
                 }
                 Order::Join(joined, reply) => {
                     let _under_way = self.files.begin("noting the cluster", &self.fence.dir);
@@ -206,7 +209,7 @@ impl Launcher {
 
     /// Waits for the next order; `None` = the agent is gone. `is_behind`: the fence file has attempts that are over, and is
     /// written once no order comes for a while.
-    fn next_order(&self, orders: &mpsc::Receiver<Order>, is_behind: &mut bool) -> Option<Order> {
+    fn next_order(&mut self, orders: &mpsc::Receiver<Order>, is_behind: &mut bool) -> Option<Order> {
         if *is_behind {
             match orders.recv_timeout(QUIET) {
                 Err(RecvTimeoutError::Timeout) => *is_behind = false,
@@ -215,11 +218,20 @@ impl Launcher {
             if let Err(error) = self.save() {
                 tracing::debug!(%error, "the fence file keeps attempts that are over");
             }
+            self.prepare_fence();
         }
         orders.recv().ok()
     }
 
-    fn save(&self) -> io::Result<()> {
+    /// Call it where no start waits. What is wrong with the disk is told at the next write.
+    fn prepare_fence(&mut self) {
+        let _under_way = self.files.begin("writing the fence file", &self.fence.dir);
+        if let Err(error) = self.fence.prepare() {
+            tracing::debug!(%error, "the next fence file was not made ahead");
+        }
+    }
+
+    fn save(&mut self) -> io::Result<()> {
         let under_way = self.files.begin("writing the fence file", &self.fence.dir);
         let saved = self.fence.save();
         drop(under_way);

@@ -520,7 +520,7 @@ impl Ended {
         bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(path.with_extension(FRESH))?;
+        let file = options.open(fresh(&path))?;
         file.write_all_at(&bytes, 0)?;
         settle(&path, &file, true)
     }
@@ -550,9 +550,14 @@ pub fn replace(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
     settle(path, &file, sync)
 }
 
+/// The file that is written to take the place of this one.
+pub fn fresh(path: &Path) -> PathBuf {
+    path.with_extension(FRESH)
+}
+
 /// Makes the fresh file, which [`settle`] puts into place, readable by the agent's user alone.
 pub fn begin(path: &Path) -> io::Result<File> {
-    let fresh = path.with_extension(FRESH);
+    let fresh = fresh(path);
     let file = match fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => File::create(fresh)?,
         made => return made,
@@ -566,17 +571,18 @@ pub fn settle(path: &Path, file: &File, sync: bool) -> io::Result<()> {
     if sync {
         file.sync_all()?;
     }
-    fs::rename(path.with_extension(FRESH), path)?;
-    match path.parent() {
-        Some(dir) if sync => File::open(dir)?.sync_all().map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => io::Error::new(
-                error.kind(),
-                format!("the file system of {} can't sync a directory: use one on a local disk", dir.display()),
-            ),
-            _ => error,
-        }),
-        _ => Ok(()),
-    }
+    fs::rename(fresh(path), path)?;
+    path.parent().filter(|_| sync).map_or(Ok(()), sync_dir)
+}
+
+pub fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all().map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported => io::Error::new(
+            error.kind(),
+            format!("the file system of {} can't sync a directory: use one on a local disk", dir.display()),
+        ),
+        _ => error,
+    })
 }
 
 #[cfg(test)]
