@@ -1,6 +1,6 @@
 //! The only way into the log: stamps cluster time, wall time and salt, and packs concurrent commands into few entries.
 //!
-//! A command goes out at once while few entries are under way. Otherwise it waits a moment, and shares the next entry
+//! A command goes out at once while few entries and commands are under way. Otherwise it waits a moment, and shares the next entry
 //! with all commands that come meanwhile (`window`). An entry that is alone may wait, too, for the plan that follows
 //! from it (`preview`). Callers decide whether to propose, and apply decides what a command does.
 
@@ -137,7 +137,7 @@ impl Proposer {
         obstacles: Obstacles,
     ) -> (Self, Packer) {
         let (sender, queue) = mpsc::channel(QUEUE);
-        let (window, reader) = (Window::new(), Reader::default());
+        let (window, reader) = (Window::default(), Reader::default());
         let packer = Packer {
             queue,
             held: None,
@@ -328,6 +328,7 @@ impl Packer {
             refuse(late, &ProposeError::NotLeader(leader_hint(&self.raft)));
             if let Some(leadership) = leadership.filter(|_| !batch.is_empty()) {
                 let head = stamp(&leadership, &self.clocks, self.level_of(&batch));
+                let place = place.carrying(batch.len());
                 drop(tokio::spawn(propose(self.raft.clone(), leadership, head, batch, place)));
             }
         }
@@ -339,12 +340,11 @@ impl Packer {
 
     /// Adds the commands that come while the entry waits behind others, until it is full.
     async fn gather(&mut self, batch: &mut Vec<Waiting>) {
-        let window = self.window.clone();
-        let mut has_waited = std::pin::pin!(window.gather());
+        let since = tokio::time::Instant::now();
         while self.held.is_none() {
             tokio::select! {
                 biased;
-                () = &mut has_waited => return,
+                () = self.window.gather(batch.len(), since) => return,
                 Some(next) = self.queue.recv() => {
                     // As for the entry's first command.
                     tokio::task::yield_now().await;

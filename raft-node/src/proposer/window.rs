@@ -1,43 +1,76 @@
 //! Counts the entries under way. An entry costs the replicas as much as many commands do, so behind others it waits to be filled.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
 /// Most entries under way at once: full ones need so many to keep a slow link or disk busy.
 const IN_FLIGHT: usize = 8;
-/// So many go out however small they are: some are stored while others are applied and answered.
+/// So many go out without being full: some are stored while others are applied and answered.
 const PROMPT: usize = 4;
-/// The longest wait of a further one.
+/// Behind so many commands or more, an entry waits until it has as many as are under way. Many callers then fall into two halves, of
+/// which one is stored while the other is answered. A few callers would only wait for the disk longer.
+const MANY: usize = 16;
+/// The longest wait of an entry for further commands.
 const GATHERS: Duration = Duration::from_millis(5);
 
-/// Clones share the count.
-#[derive(Clone)]
-pub(super) struct Window(Arc<Semaphore>);
+#[derive(Default)]
+struct UnderWay {
+    entries: usize,
+    commands: usize,
+}
+
+/// Clones share the count. One task makes the entries.
+#[derive(Clone, Default)]
+pub(super) struct Window(watch::Sender<UnderWay>);
 
 /// An entry's place, until it is dropped.
-pub(super) type Place = OwnedSemaphorePermit;
+pub(super) struct Place {
+    window: Window,
+    commands: usize,
+}
 
 impl Window {
-    pub fn new() -> Self {
-        Self(Arc::new(Semaphore::new(IN_FLIGHT)))
-    }
-
     pub async fn enter(&self) -> Place {
-        self.0.clone().acquire_owned().await.expect("it is never closed")
+        self.until(|under_way| under_way.entries < IN_FLIGHT).await;
+        self.0.send_modify(|under_way| under_way.entries += 1);
+        Place { window: self.clone(), commands: 0 }
     }
 
-    /// Places that are taken; while an entry gathers, all.
+    /// Places that are taken.
     pub fn taken(&self) -> usize {
-        IN_FLIGHT - self.0.available_permits()
+        self.0.borrow().entries
     }
 
-    /// Returns when the newest entry, which has its place and is not full, is to wait for further commands no longer.
-    pub async fn gather(&self) {
-        if self.taken() > PROMPT {
-            let _ = tokio::time::timeout(GATHERS, self.0.acquire_many((IN_FLIGHT - PROMPT) as u32)).await;
-        }
+    /// Returns when the newest entry, which got its place at `since` and has so many commands, is to wait for further ones no longer.
+    pub async fn gather(&self, commands: usize, since: Instant) {
+        let has_enough = |others: usize| others < MANY || commands >= others;
+        let is_worth_it = self.until(|under_way| under_way.entries <= PROMPT && has_enough(under_way.commands));
+        let _ = timeout_at(since + GATHERS, is_worth_it).await;
+    }
+
+    async fn until(&self, holds: impl FnMut(&UnderWay) -> bool) {
+        // It fails only without a sender.
+        let _ = self.0.subscribe().wait_for(holds).await;
+    }
+}
+
+impl Place {
+    /// Its entry goes out with so many commands.
+    pub fn carrying(mut self, commands: usize) -> Self {
+        self.commands += commands;
+        self.window.0.send_modify(|under_way| under_way.commands += commands);
+        self
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.window.0.send_modify(|under_way| {
+            under_way.entries -= 1;
+            under_way.commands -= self.commands;
+        });
     }
 }
 
@@ -49,28 +82,56 @@ mod tests {
 
     use super::*;
 
+    fn waits(future: impl Future) -> bool {
+        future.now_or_never().is_none()
+    }
+
+    /// However slow the test is, its time does not run out.
+    fn gather(window: &Window, commands: usize) -> impl Future {
+        window.gather(commands, Instant::now() + Duration::from_secs(3_600))
+    }
+
     #[tokio::test]
     async fn a_further_entry_waits_until_one_returns() {
-        let (window, mut places) = (Window::new(), Vec::new());
+        let (window, mut places) = (Window::default(), Vec::new());
         while places.len() < PROMPT {
-            places.push(window.enter().await);
-            assert!(window.gather().now_or_never().is_some());
+            let place = window.enter().await;
+            assert!(!waits(gather(&window, 1)));
+            places.push(place.carrying(1));
         }
-        let (_further, mut gathers) = (window.enter().await, pin!(window.gather()));
-        assert!(gathers.as_mut().now_or_never().is_none());
+        let (_further, mut gathers) = (window.enter().await, pin!(gather(&window, MANY)));
+        assert!(waits(gathers.as_mut()));
         places.pop();
-        assert!(gathers.now_or_never().is_some());
+        assert!(!waits(gathers));
         assert_eq!(window.taken(), PROMPT);
     }
 
     #[tokio::test]
+    async fn behind_many_commands_an_entry_waits_for_as_many() {
+        let window = Window::default();
+        let few = window.enter().await.carrying(MANY - 1);
+        let one = window.enter().await;
+        assert!(!waits(gather(&window, 1)));
+        let (_one, _next) = (one.carrying(1), window.enter().await);
+        assert!(!waits(gather(&window, MANY)));
+        let mut gathers = pin!(gather(&window, MANY - 1));
+        assert!(waits(gathers.as_mut()));
+        drop(few);
+        assert!(!waits(gathers));
+    }
+
+    #[tokio::test]
     async fn entries_that_do_not_return_hold_up_others_only_for_a_while() {
-        let (window, mut places) = (Window::new(), Vec::new());
+        let (window, mut places) = (Window::default(), Vec::new());
         while places.len() < IN_FLIGHT {
-            places.push(window.enter().await);
-            window.gather().await;
+            let place = window.enter().await;
+            window.gather(1, Instant::now()).await;
+            places.push(place.carrying(MANY));
             assert_eq!(window.taken(), places.len());
         }
-        assert!(window.enter().now_or_never().is_none());
+        let mut enters = pin!(window.enter());
+        assert!(waits(enters.as_mut()));
+        places.pop();
+        assert!(!waits(enters));
     }
 }
