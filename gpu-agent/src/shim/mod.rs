@@ -16,6 +16,7 @@ mod core_dumps;
 pub mod cpu_time;
 pub mod descriptors;
 mod devices;
+mod direct;
 mod entry;
 pub mod file_size;
 pub mod forker;

@@ -19,6 +19,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::chdir;
 
 use super::attached::{self, Sinks};
+use super::direct::Starter;
 use super::entry::{Ends, Entry, Signals, errno};
 use super::inside::{self, Container};
 use super::record::{Group, Spec};
@@ -54,11 +55,17 @@ const ANSWER: usize = 4096;
 /// forked while it wrote the file.
 const BUSY: (u32, Duration) = (100, Duration::from_millis(10));
 
-/// A rank's process that has not become its command yet.
+/// A rank's process of which it is not told yet that it has become its command.
 pub struct Starting {
     pub pid: Pid,
-    /// Closed without data once the command runs; otherwise carries the step, the errno and a reason in words.
-    answer: OwnedFd,
+    way: Way,
+}
+
+enum Way {
+    /// This pipe is closed without data once the command runs; otherwise it carries the step, the errno and a reason in words.
+    Fork(OwnedFd),
+    /// The command runs. The thread that watched its start ends with this.
+    Direct { _starter: Starter },
 }
 
 /// What became of a start.
@@ -120,7 +127,7 @@ pub fn start_on(
     let mut child = Child { spec, entry, image, script, ends, container };
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
-        Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, answer }),
+        Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, way: Way::Fork(answer) }),
         Ok(ForkResult::Child) => {
             let Err(refused) = child.become_the_command();
             let mut bytes = vec![refused.step];
@@ -136,9 +143,22 @@ pub fn start_on(
 }
 
 impl Starting {
+    pub(super) fn begun(pid: Pid, starter: Starter) -> Self {
+        Self { pid, way: Way::Direct { _starter: starter } }
+    }
+
+    /// What can be read once the answer is there; `None` = it is.
+    pub fn awaited(&self) -> Option<BorrowedFd<'_>> {
+        match &self.way {
+            Way::Fork(answer) => Some(answer.as_fd()),
+            Way::Direct { .. } => None,
+        }
+    }
+
     pub fn answer(&self, spec: &Spec) -> Answer {
+        let Some(answer) = self.awaited() else { return Answer::Runs };
         let mut bytes = [0; ANSWER];
-        match rustix::io::read(&self.answer, &mut bytes) {
+        match rustix::io::read(answer, &mut bytes) {
             Ok(0) => Answer::Runs,
             Ok(length) => {
                 let [step, a, b, c, d, ref why @ ..] = bytes;
@@ -147,12 +167,6 @@ impl Starting {
             }
             Err(_) => Answer::NotYet,
         }
-    }
-}
-
-impl AsFd for Starting {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.answer.as_fd()
     }
 }
 

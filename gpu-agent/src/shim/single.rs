@@ -27,7 +27,7 @@ use super::saving::{self, Saving};
 use super::steps::session::Session;
 use super::steps::{self, Steps, terminal};
 use super::watch::{Do, Seen, Watch};
-use super::{contain, file_size, limits, memory, sinks, told};
+use super::{contain, direct, file_size, limits, memory, sinks, told};
 use crate::clock::{self, boot_ms, leap, wall_ms};
 
 /// How long to wait for the last output of a rank that has ended.
@@ -297,10 +297,7 @@ impl Shim {
             true => {
                 self.start_on_terminal(&held).map(|(starting, session)| (starting, Writer::Terminal(Box::new(session))))
             }
-            false => {
-                rank::start(&self.spec, &held, late_environment(&self.dir), self.input.take(), self.container.as_ref())
-                    .map(|(starting, sources)| (starting, Writer::Pipes(sources)))
-            }
+            false => self.start_on_pipes(&held).map(|(starting, sources)| (starting, Writer::Pipes(sources))),
         };
         let (starting, writer) = match started {
             Ok(started) => started,
@@ -371,6 +368,20 @@ impl Shim {
         Ok(())
     }
 
+    fn start_on_pipes(&mut self, held: &[Group]) -> Result<(Starting, Sources), Failure> {
+        let late = late_environment(&self.dir);
+        if late.is_empty() && direct::suits(&self.spec, self.deadline.at()) {
+            if let Some(started) = direct::start(&self.spec, held) {
+                return Ok(started);
+            }
+            // A process that hangs in the kernel holds the shim still for any time.
+            if boot_ms() >= self.deadline.at() {
+                return Err(Failure::of_node("its start hung until its lease was over".into()));
+            }
+        }
+        rank::start(&self.spec, held, late, self.input.take(), self.container.as_ref())
+    }
+
     fn start_on_terminal(&self, held: &[Group]) -> Result<(Starting, Session), Failure> {
         let open = || -> io::Result<(Session, OwnedFd)> {
             let listener = steps::link::open(&self.dir, &steps::name_of(0))?;
@@ -389,9 +400,9 @@ impl Shim {
         match starting.answer(&self.spec) {
             Answer::NotYet => Ok(()),
             Answer::Runs => {
-                self.starting = None;
                 self.control.set_started_at(boot_ms());
                 self.ready(Phase::Started);
+                self.starting = None;
                 self.step(Seen::Started)
             }
             Answer::Failed(failure) => self.fail(failure),
@@ -564,7 +575,8 @@ impl Shim {
             PollFd::from_borrowed_fd(self.signals.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(self.timer.as_fd(), PollFlags::IN),
         ];
-        fds.extend(self.starting.iter().map(|starting| PollFd::new(starting, PollFlags::IN)));
+        let answer = self.starting.as_ref().and_then(Starting::awaited);
+        fds.extend(answer.map(|answer| PollFd::from_borrowed_fd(answer, PollFlags::IN)));
         let open = self.early.iter().filter(|early| !early.is_closed);
         fds.extend(open.map(|early| PollFd::new(&early.reader, PollFlags::IN)));
         if self.takes_steps() {

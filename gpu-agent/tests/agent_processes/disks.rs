@@ -1,12 +1,15 @@
 //! File systems that do not answer, and disks that are full.
 
 use std::fs::{File, OpenOptions};
+use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
+use gpu_agent::shim::record::{Ended, Outcome};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use proto::v1::{Attached, DesiredLease, JobBody, LaunchFailed, report_item::What};
+use rustix::fs::{OFlags, fcntl_setfl};
 
 use crate::basics::say;
 use crate::leader::{Leader, lease, said};
@@ -15,6 +18,7 @@ use crate::tests;
 
 tests![
     a_start_that_hangs_costs_its_neighbours_nothing,
+    a_start_that_no_signal_ends_runs_nothing_after_its_lease,
     a_directory_that_does_not_answer_is_the_jobs_fault,
     a_job_that_fills_the_disk_ends_and_the_machine_says_so,
     a_fault_of_a_gpu_is_kept_on_a_full_disk,
@@ -25,10 +29,12 @@ tests![
     a_job_does_not_start_where_its_mount_is_gone_or_read_only,
 ];
 
+const REQUEST_BYTES: usize = 1 << 20;
+
 /// A file system whose server never answers: each look into it hangs until it is killed.
 struct Dead {
     dir: tempfile::TempDir,
-    _device: File,
+    device: File,
 }
 
 impl Dead {
@@ -40,12 +46,30 @@ impl Dead {
             Ok(device)
         });
         match mounted {
-            Ok(device) => Some(Self { dir, _device: device }),
+            Ok(device) => Some(Self { dir, device }),
             Err(error) => {
                 eprintln!("SKIPPED: {test}: needs root and /dev/fuse: {error}");
                 None
             }
         }
+    }
+
+    /// From now on the server can take requests.
+    fn greet(&self) {
+        let mut request = vec![0; REQUEST_BYTES];
+        assert!((&self.device).read(&mut request).unwrap() > 0);
+        // The length, no error, the request's number, and version 7.31 without options.
+        let mut reply = [80u32.to_ne_bytes(), [0; 4]].concat();
+        reply.extend(&request[8..16]);
+        reply.extend([7u32, 31].map(u32::to_ne_bytes).concat());
+        reply.resize(80, 0);
+        (&self.device).write_all(&reply).unwrap();
+        fcntl_setfl(&self.device, OFlags::NONBLOCK).unwrap();
+    }
+
+    /// Whether a request has come. No signal ends the wait for one that was taken.
+    fn take(&self) -> bool {
+        (&self.device).read(&mut vec![0; REQUEST_BYTES]).is_ok()
     }
 
     fn body(&self, job_id: u64) -> JobBody {
@@ -82,6 +106,36 @@ async fn a_start_that_hangs_costs_its_neighbours_nothing() {
     leader.change("n1", |leases| leases.iter_mut().for_each(|lease| lease.stop = "CANCELLED".into()));
     leader.exits(303).await;
     leader.exits(301).await;
+}
+
+/// The job may have started on another machine by then.
+async fn a_start_that_no_signal_ends_runs_nothing_after_its_lease() {
+    const TTL_MS: u64 = 4_000;
+    let Some(dead) = Dead::mount("a_start_that_no_signal_ends_runs_nothing_after_its_lease") else { return };
+    dead.greet();
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1");
+    site.start(&leader.addr);
+    let env = [("PATH".to_owned(), format!("{}:/bin", dead.dir.path().display()))].into();
+    leader.set_body(JobBody { job_id: 305, argv: vec!["echo".into(), "ran".into()], env, ..Default::default() });
+    leader.grant("n1", DesiredLease { ttl_ms: TTL_MS, ..lease(305) }, &[]);
+    let dir = site.rank_dir(305, 0);
+    until("its shim is there", || dir.join("pid").exists()).await;
+    until("its process looks for the program", || dead.take()).await;
+    site.kill_agent();
+    tokio::time::sleep(Duration::from_millis(TTL_MS + 500)).await;
+    // On a busy machine the request may be that of the fork, which follows a direct start that hangs.
+    let stands_still =
+        std::fs::read_to_string(format!("/proc/{}/stat", site.shim(305, 0).number)).unwrap().contains(") D ");
+    drop(dead);
+    until("its end is on record", || Ended::read(&dir).is_ok_and(|ended| ended.is_some())).await;
+    assert_eq!(site.log(305, 0), "");
+    let outcome = Ended::read(&dir).unwrap().unwrap().outcome;
+    assert_eq!(
+        matches!(&outcome, Outcome::LaunchFailed { why, .. } if why.contains("hung")),
+        stands_still,
+        "{outcome:?}"
+    );
 }
 
 async fn a_directory_that_does_not_answer_is_the_jobs_fault() {

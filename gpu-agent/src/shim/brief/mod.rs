@@ -6,9 +6,7 @@
 //! ordinary shim: the whole order if the command has not run, or else the process as it is, even one that has ended. While the command runs,
 //! it touches no disk.
 
-mod command;
 mod groups;
-mod starter;
 
 use std::fs::{self, File};
 use std::io;
@@ -27,6 +25,7 @@ use rustix::time::Timespec;
 use serde::{Deserialize, Serialize};
 
 use super::backstop::Alarm;
+use super::direct::{self, Command, Starter};
 use super::entry::{Ends, Entry, Signals};
 use super::journal::{End, Journal};
 use super::order::{self, Order};
@@ -34,17 +33,12 @@ use super::output::{self, Log};
 use super::reap::{Usage, peek, reaped_ms};
 use super::record::{self, Cause, Ended, Exit, Outcome, Resource, Spec, Used};
 use super::single::{Begun, HEEDED, Shim};
-use super::stay::may_stay;
 use super::{limits, memory};
 use crate::clock::{boot_ms, wall_ms};
-use command::Command;
 use groups::Groups;
-use starter::Starter;
 
 /// A task that ends within this time is brief. For so long it gets no signal, and nothing is told of its start.
 pub const BRIEF: Duration = Duration::from_millis(100);
-/// Least time from a start to the first signal that the task's lease or limit may ask for, in ms.
-const CALM_MS: u64 = 1_000;
 /// Output that may wait in the pipe, which holds at least twice as much.
 const OUTPUT_BYTES: u64 = 16 << 10;
 /// Shortest time between two looks at how much that is.
@@ -69,9 +63,7 @@ pub struct Task {
 impl Task {
     /// Whether it may go the short way now. `spec`: of a rank that waits at no barrier.
     pub fn may_be_brief(&self, spec: &Spec) -> bool {
-        let limit_ms = if spec.limit_ms == 0 { u64::MAX } else { spec.limit_ms.saturating_sub(spec.warning.before_ms) };
-        let lease_ms = self.deadline.saturating_sub(boot_ms()).saturating_sub(spec.grace_ms);
-        may_stay(spec) && spec.attached == record::Attached::default() && limit_ms.min(lease_ms) >= CALM_MS
+        direct::suits(spec, self.deadline)
     }
 }
 
@@ -149,9 +141,6 @@ struct Running {
 
 impl Row {
     fn begin(spec: &Spec) -> io::Result<Self> {
-        if spec.user.is_some() && !Starter::is_safe_for_users() {
-            return Err(io::ErrorKind::Unsupported.into());
-        }
         let listen = |signals: &[Signal]| {
             SignalFd::with_flags(
                 &signals.iter().copied().collect::<SigSet>(),
@@ -160,7 +149,7 @@ impl Row {
         };
         Ok(Self {
             journal: None,
-            starter: Starter::new()?,
+            starter: Starter::of(spec)?,
             signals: Signals::of_shim(),
             alarm: Alarm::new()?,
             ends: listen(&[Signal::SIGCHLD])?,

@@ -231,7 +231,7 @@ impl<'a> Running<'a> {
                 break;
             }
             let mut others = vec![self.signals.as_fd()];
-            others.extend(self.starting.iter().map(AsFd::as_fd));
+            others.extend(self.starting.as_ref().and_then(Starting::awaited));
             session.turn(&others, self.wait());
         }
         let exit = self.exit.map(|(exit, _)| v1::Exit { code: exit.code, signal: u32::from(exit.signal) });

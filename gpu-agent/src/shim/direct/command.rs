@@ -1,4 +1,4 @@
-//! A task's command, made ready by its shim. The task's process then needs nothing but system calls, and gives up wherever more would have to
+//! A rank's command, made ready by its shim. The rank's process then needs nothing but system calls, and gives up wherever more would have to
 //! be done or said.
 
 use std::borrow::Cow;
@@ -16,7 +16,7 @@ use crate::shim::command::{LINE, ends_in_return};
 use crate::shim::place;
 use crate::shim::record::Spec;
 
-pub(super) struct Command {
+pub(in crate::shim) struct Command {
     /// The arguments and variables, each with a NUL behind it. The two lists point into it.
     _words: Vec<u8>,
     argv: Vec<*const c_char>,
@@ -32,7 +32,7 @@ pub(super) struct Command {
 
 impl Command {
     /// `None` = it can't be executed as it is.
-    pub(super) fn of(spec: &Spec) -> Option<Self> {
+    pub(in crate::shim) fn of(spec: &Spec) -> Option<Self> {
         let (mut env, mut dirs) = (Cow::Borrowed(&spec.env[..]), Vec::new());
         if place::is_activated(&env) {
             let mut all: BTreeMap<String, String> = spec.env.iter().cloned().collect();

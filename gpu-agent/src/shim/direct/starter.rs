@@ -8,21 +8,23 @@ use std::io;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use nix::libc;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
 use nix::unistd::Pid;
 
-use super::BRIEF;
 use super::command::Command;
 use crate::kernel_text;
 use crate::shim::entry::{Ends, Entry};
-use crate::shim::record::is_fork;
+use crate::shim::record::{Spec, is_fork};
 
 const STACK_BYTES: usize = 256 << 10;
+/// Time between two looks of the second thread.
+const LOOK: Duration = Duration::from_millis(100);
 
-pub(super) struct Starter {
+pub(in crate::shim) struct Starter {
     /// Only its room is used.
     stack: Vec<u128>,
     shared: Arc<Shared>,
@@ -52,11 +54,15 @@ struct Child<'a> {
 
 impl Starter {
     /// Whether a process with a user's rights can't reach memory that it shares with root.
-    pub(super) fn is_safe_for_users() -> bool {
+    fn is_safe_for_users() -> bool {
         kernel_text::read("/proc/sys/fs/suid_dumpable").is_ok_and(|setting| setting.trim() != "1")
     }
 
-    pub(super) fn new() -> io::Result<Self> {
+    /// For ranks with this one's user.
+    pub(in crate::shim) fn of(spec: &Spec) -> io::Result<Self> {
+        if spec.user.is_some() && !Self::is_safe_for_users() {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         let shared = Arc::<Shared>::default();
         let theirs = shared.clone();
         let sentry = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || theirs.watch())?;
@@ -64,7 +70,7 @@ impl Starter {
     }
 
     /// `None` = nothing of the command has run, and no process is left.
-    pub(super) fn start(&mut self, entry: &Entry<'_>, ends: &Ends, command: &Command) -> Option<Pid> {
+    pub(in crate::shim) fn start(&mut self, entry: &Entry<'_>, ends: &Ends, command: &Command) -> Option<Pid> {
         extern "C" fn run(child: *mut c_void) -> libc::c_int {
             // SAFETY: the value from below, whose owner waits.
             unsafe { &*child.cast::<Child<'_>>() }.become_the_command();
@@ -124,7 +130,7 @@ impl Shared {
                 state.was_ended |= end_unless_it_runs(Pid::from_raw(pid));
             }
             last = pid;
-            state = self.changed.wait_timeout(state, BRIEF).unwrap_or_else(PoisonError::into_inner).0;
+            state = self.changed.wait_timeout(state, LOOK).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
