@@ -63,7 +63,7 @@ pub struct JobArgs {
     #[arg(long, short = 'c', default_value_t = 0, hide_default_value = true, value_name = "N", value_parser = at_least(0))]
     #[arg(help_heading = MACHINES, allow_negative_numbers = true)]
     cores: u32,
-    /// Memory of each process with all that it starts, such as 512MiB or 16GiB: reserved for it, and a job that needs more fails
+    /// Memory of each process with all that it starts, such as 512MiB or 16GiB: reserved for it; beyond that the largest of them is killed
     /// [default: reserved is the machine's share beside GPUs, else 1GiB, and nothing is limited]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "SIZE", help_heading = MACHINES)]
     mem: String,

@@ -22,6 +22,8 @@ const FILLS: u64 = 4 << 20;
 /// Shortest and longest time between two looks, in ms.
 const SOON: u64 = 100;
 const LATER: u64 = 10_000;
+/// The first look at a group, in ms. Further ones come after half the rank's age, so that a short one is seen at its work, too.
+const FIRST: u64 = 250;
 /// A look takes at most this part of the time: the kernel goes through all memory of large processes.
 const PART: u64 = 20;
 /// In v1 the kernel tells the most memory that a group had, and not whether the limit was reached.
@@ -43,6 +45,7 @@ pub struct Gauge {
     ended: Usage,
     is_over: bool,
     is_told: bool,
+    began: u64,
     next_look: Option<u64>,
 }
 
@@ -61,9 +64,10 @@ impl Gauge {
             ended: Usage::default(),
             is_over: false,
             is_told: false,
+            began: boot_ms(),
             next_look: None,
         };
-        gauge.next_look = gauge.wait(0).map(|wait| boot_ms() + wait);
+        gauge.next_look = gauge.wait(0, 0).map(|wait| gauge.began + wait);
         gauge
     }
 
@@ -80,7 +84,7 @@ impl Gauge {
         }
         let in_use = self.look();
         let took = boot_ms().saturating_sub(now);
-        self.next_look = self.wait(in_use).map(|wait| now + wait.max(took * PART));
+        self.next_look = self.wait(in_use, now.saturating_sub(self.began)).map(|wait| now + wait.max(took * PART));
         self.is_news()
     }
 
@@ -109,10 +113,10 @@ impl Gauge {
         in_use
     }
 
-    fn wait(&self, in_use: u64) -> Option<u64> {
+    fn wait(&self, in_use: u64, age: u64) -> Option<u64> {
         match &self.group {
             // The kernel keeps the limit.
-            Some(_) => Some(LATER),
+            Some(_) => Some((age / 2).clamp(FIRST, LATER)),
             None if self.limit == 0 => None,
             None => Some((self.limit.saturating_sub(in_use) / FILLS).clamp(SOON, LATER)),
         }
@@ -296,9 +300,17 @@ mod tests {
     }
 
     #[test]
+    fn a_young_rank_is_looked_at_often() {
+        let (_dir, group) = group(false, &[]);
+        let gauge = Gauge::new(0, &[group]);
+        assert_eq!(gauge.next_look(), Some(gauge.began + FIRST));
+        assert_eq!([FIRST, 4_000, 60_000].map(|age| gauge.wait(0, age)), [FIRST, 2_000, LATER].map(Some));
+    }
+
+    #[test]
     fn the_next_look_comes_before_the_memory_can_be_full() {
         let (_dir, group) = group(false, &[]);
-        let wait = |limit_mib, held: &[Group], in_use| Gauge::new(limit_mib, held).wait(in_use);
+        let wait = |limit_mib, held: &[Group], in_use| Gauge::new(limit_mib, held).wait(in_use, 3_600_000);
         assert_eq!(wait(0, &[], 0), None);
         assert_eq!(wait(64, &[], 0), Some(SOON));
         assert_eq!(wait(16_384, &[], 8_192 * MIB), Some(2_048));
