@@ -44,7 +44,11 @@ impl AgentSteps for Logs {
         let step = block_in_place(|| self.reach(&call))?;
         // SAFETY: the socket stays open and unchanged for as long as it is registered, since it is never taken out.
         let step = unsafe { AsyncFd::register(step) }.map_err(io::Error::from)?;
-        pass(&step, &first).await?;
+        match pass(&step, &first).await {
+            // A shim that has refused the step says why.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
+            passed => passed?,
+        }
         let (told, stream) = mpsc::channel(AHEAD);
         tokio::spawn(async move {
             tokio::select! {

@@ -58,10 +58,12 @@ pub fn tell(link: impl AsFd, message: &impl Message) -> io::Result<bool> {
 /// `None` = nothing has come yet. An error: the other end is gone.
 pub fn hear<T: Message + Default>(link: impl AsFd) -> io::Result<Option<T>> {
     let mut packet = vec![0; PACKET];
-    match recv(link, &mut packet[..], RecvFlags::empty()) {
+    match recv(&link, &mut packet[..], RecvFlags::empty()) {
         Ok((0, _)) => Err(io::ErrorKind::UnexpectedEof.into()),
         Ok((length, _)) => T::decode(&packet[..length]).map(Some).map_err(io::Error::other),
         Err(Errno::AGAIN | Errno::INTR) => Ok(None),
+        // The other end has left packets unread. Linux tells that once, ahead of what that end has said.
+        Err(Errno::CONNRESET) => hear(link),
         Err(error) => Err(error.into()),
     }
 }
@@ -93,5 +95,16 @@ mod tests {
         drop((far, listener));
         while hear::<FromStep>(&near).is_ok() {}
         assert_eq!(reach(&dir, "listener").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+    }
+
+    #[test]
+    fn the_last_message_of_an_end_that_has_not_listened_arrives() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = open(dir.path(), "listener").unwrap();
+        let (near, far) = (reach(dir.path(), "listener").unwrap(), let_in(&listener).unwrap());
+        let last = FromStep { number: 1, ..Default::default() };
+        assert!(tell(&near, &ToStep { seen: 3, ..Default::default() }).unwrap() && tell(&far, &last).unwrap());
+        drop(far);
+        assert_eq!(hear(&near).unwrap(), Some(last));
     }
 }
