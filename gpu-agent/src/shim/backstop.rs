@@ -58,6 +58,14 @@ impl Deadline {
         if self.is_enforced() { 0 } else { in_page().max(self.0.told.load(Ordering::Acquire)) }
     }
 
+    /// Ask last before a process is made: a disk may have held up whatever came before, for any time.
+    pub fn allows_start(&self) -> io::Result<()> {
+        match boot_ms() < self.at() {
+            true => Ok(()),
+            false => Err(io::Error::other("its start hung until its lease was over")),
+        }
+    }
+
     /// Whether the thread has begun to kill the rank.
     pub fn is_enforced(&self) -> bool {
         self.0.is_enforced.load(Ordering::SeqCst)

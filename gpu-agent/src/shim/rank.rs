@@ -19,6 +19,7 @@ use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::chdir;
 
 use super::attached::{self, Sinks};
+use super::backstop::Deadline;
 use super::direct::Starter;
 use super::entry::{Ends, Entry, Signals, errno};
 use super::inside::{self, Container};
@@ -95,25 +96,27 @@ pub fn start(
     late: Vec<(String, String)>,
     input: Option<OwnedFd>,
     container: Option<&Container>,
+    deadline: &Deadline,
 ) -> Result<(Starting, Sources), Failure> {
     let (log, output) = output::pipe(spec.user.as_ref()).map_err(node("pipe of the output"))?;
     let has_files = spec.attached.stdout.is_some() || spec.attached.stderr.is_some();
     let way = has_files.then(sinks::way).transpose().map_err(node("way of the files for its output"))?;
     let (ours, theirs) = way.unzip();
     let ends = Ends { input, output, errors: None, is_terminal: false, files: theirs };
-    let starting = start_on(ends, spec, held, late, container)?;
+    let starting = start_on(ends, spec, held, late, container, Some(deadline))?;
     Ok((starting, Sources { log, files: ours }))
 }
 
 /// Makes the rank's process in a session of its own. It enters the groups in `held`, and `container`.
 /// `late` adds what is known only once the barrier opens to the spec's environment. It does not wait for the command to
-/// run, since the shim must keep the deadline meanwhile.
+/// run, since the shim must keep the deadline meanwhile. `deadline`: `None` = this process is killed then.
 pub fn start_on(
     ends: Ends,
     spec: &Spec,
     held: &[Group],
     late: Vec<(String, String)>,
     container: Option<&Container>,
+    deadline: Option<&Deadline>,
 ) -> Result<Starting, Failure> {
     let image = Program::of(spec, late)?;
     if let (Some(input), Some(user)) = (&ends.input, &spec.user) {
@@ -125,6 +128,7 @@ pub fn start_on(
     let script = attached::open(&spec.attached).map_err(node("file of its script"))?;
     let (answer, told) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
     let mut child = Child { spec, entry, image, script, ends, container };
+    deadline.map_or(Ok(()), Deadline::allows_start).map_err(|late| Failure::of_node(late.to_string()))?;
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
         Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, way: Way::Fork(answer) }),

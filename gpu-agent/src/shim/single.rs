@@ -224,7 +224,8 @@ impl Shim {
                 self.ready(Phase::Waiting);
             }
             if self.takes_steps() {
-                self.steps.let_in(&self.dir, &self.spec, self.container.as_ref(), || late_environment(&self.dir));
+                let late = || late_environment(&self.dir);
+                self.steps.let_in(&self.dir, &self.spec, self.container.as_ref(), late, &self.deadline);
             }
             self.sleep_until(at)?;
         }
@@ -306,7 +307,6 @@ impl Shim {
         self.gauge = Some(gauge);
         self.rank = Some(starting.pid);
         self.starting = Some(starting);
-        self.deadline.keep_in_memory();
         match Backstop::start(self.deadline.clone(), self.spec.containment.clone()) {
             Ok(backstop) => self.backstop = Some(backstop),
             Err(error) => {
@@ -314,6 +314,8 @@ impl Shim {
                 return self.fail(Failure::of_node(format!("a thread for its deadline: {error}")));
             }
         }
+        // It may wait for the disk, so the thread comes first.
+        self.deadline.keep_in_memory();
         match writer {
             Writer::Pipes(Sources { log: reader, files: None }) => {
                 file_size::raise();
@@ -370,16 +372,14 @@ impl Shim {
 
     fn start_on_pipes(&mut self, held: &[Group]) -> Result<(Starting, Sources), Failure> {
         let late = late_environment(&self.dir);
-        if late.is_empty() && direct::suits(&self.spec, self.deadline.at()) {
-            if let Some(started) = direct::start(&self.spec, held) {
-                return Ok(started);
-            }
-            // A process that hangs in the kernel holds the shim still for any time.
-            if boot_ms() >= self.deadline.at() {
-                return Err(Failure::of_node("its start hung until its lease was over".into()));
-            }
+        let deadline = self.deadline.at();
+        if late.is_empty()
+            && direct::suits(&self.spec, deadline)
+            && let Some(started) = direct::start(&self.spec, held, deadline)
+        {
+            return Ok(started);
         }
-        rank::start(&self.spec, held, late, self.input.take(), self.container.as_ref())
+        rank::start(&self.spec, held, late, self.input.take(), self.container.as_ref(), &self.deadline)
     }
 
     fn start_on_terminal(&self, held: &[Group]) -> Result<(Starting, Session), Failure> {
@@ -390,7 +390,8 @@ impl Shim {
         };
         let (session, theirs) = open().map_err(|error| Failure::of_node(format!("terminal: {error}")))?;
         let ends = Ends { input: None, output: theirs, errors: None, is_terminal: true, files: None };
-        let starting = rank::start_on(ends, &self.spec, held, late_environment(&self.dir), self.container.as_ref())?;
+        let late = late_environment(&self.dir);
+        let starting = rank::start_on(ends, &self.spec, held, late, self.container.as_ref(), Some(&self.deadline))?;
         Ok((starting, session))
     }
 

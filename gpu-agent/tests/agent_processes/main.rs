@@ -13,6 +13,7 @@ mod forker;
 mod frameworks;
 mod frozen;
 mod health;
+mod held_up;
 mod hindered;
 mod inherited;
 mod lacks;
@@ -72,6 +73,7 @@ fn main() -> ExitCode {
         disks::TESTS,
         forker::TESTS,
         frozen::TESTS,
+        held_up::TESTS,
         hindered::TESTS,
         shared::TESTS,
         starts::TESTS,

@@ -85,7 +85,7 @@ impl Talk {
         }
     }
 
-    async fn ended(&mut self) -> StepEnd {
+    pub async fn ended(&mut self) -> StepEnd {
         self.until(|talk| talk.end.is_some()).await;
         // The agent need not wait for the last word of a step that never ran.
         let _ = self.to.send(ToStep { seen: self.seen, ..Default::default() }).await;

@@ -25,11 +25,14 @@ pub(super) fn suits(spec: &Spec, deadline: u64) -> bool {
 }
 
 /// Starts a rank that this way [`suits`]. `None` = nothing of its command has run.
-pub(super) fn start(spec: &Spec, held: &[Group]) -> Option<(Starting, Sources)> {
+pub(super) fn start(spec: &Spec, held: &[Group], deadline: u64) -> Option<(Starting, Sources)> {
     let (command, mut starter) = (Command::of(spec)?, Starter::of(spec).ok()?);
     let (log, output) = output::pipe(spec.user.as_ref()).ok()?;
     let ends = Ends { input: None, output, errors: None, is_terminal: false, files: None };
     let groups = limits::files_to_enter(held);
-    let pid = starter.start(&Entry::new(spec, &groups, Signals::ALL).ok()?, &ends, &command)?;
+    let entry = Entry::new(spec, &groups, Signals::ALL).ok()?;
+    // Again, since the kernel may have held up all above.
+    suits(spec, deadline).then_some(())?;
+    let pid = starter.start(&entry, &ends, &command)?;
     Some((Starting::begun(pid, starter), Sources { log, files: None }))
 }

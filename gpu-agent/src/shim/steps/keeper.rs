@@ -160,7 +160,7 @@ impl Step {
         let Self { spec, claim, signals, number, session, ends } = self;
         let mut session = session.with(caller);
         let mut ends_with_job = false;
-        let end = match rank::start_on(ends, &spec, &spec.limits.groups, Vec::new(), container) {
+        let end = match rank::start_on(ends, &spec, &spec.limits.groups, Vec::new(), container, None) {
             Ok(starting) => Running::new(&spec, starting, &signals).watch(&mut session, &mut ends_with_job),
             Err(Failure { why, .. }) => StepEnd { exit: None, failure: why },
         };

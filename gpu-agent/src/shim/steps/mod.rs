@@ -20,6 +20,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use super::backstop::Deadline;
 use super::contain::{ATTEMPT_DIR, descendants};
 use super::inside::Container;
 use super::record::Spec;
@@ -60,10 +61,11 @@ impl Steps {
         spec: &Spec,
         container: Option<&Container>,
         late: impl Fn() -> Vec<(String, String)>,
+        deadline: &Deadline,
     ) {
         while let Some(caller) = self.listener.as_ref().and_then(link::let_in) {
             let kept = match self.keepers.len() < MOST {
-                true => caller.try_clone().and_then(|caller| keep(dir, spec, (container, late()), caller)),
+                true => caller.try_clone().and_then(|caller| keep(dir, spec, (container, late()), caller, deadline)),
                 false => Err(io::Error::other(format!("{MOST} steps run beside this process, which is the most"))),
             };
             match kept {
@@ -102,6 +104,7 @@ fn keep(
     spec: &Spec,
     (container, late): (Option<&Container>, Vec<(String, String)>),
     caller: OwnedFd,
+    deadline: &Deadline,
 ) -> io::Result<i32> {
     let env = spec.env.iter().cloned().chain(late).collect();
     let mut order = File::from(memfd_create("step", MemfdFlags::CLOEXEC)?);
@@ -111,5 +114,6 @@ fn keep(
     keeper.args(["shim", STEP]).arg(dir).env(ATTEMPT_DIR, dir.parent().unwrap_or(dir));
     keeper.stdin(caller).stdout(order).stderr(Stdio::null());
     container.map_or(Ok(()), |container| container.lend(&mut keeper))?;
+    deadline.allows_start()?;
     Ok(keeper.spawn()?.id() as i32)
 }
