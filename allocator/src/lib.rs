@@ -5,6 +5,7 @@
 
 mod recent;
 mod region;
+pub mod stretches;
 
 use std::alloc::{GlobalAlloc, Layout};
 
@@ -35,8 +36,8 @@ unsafe impl GlobalAlloc for Allocator {
             return block;
         }
         match Class::of(layout) {
-            Some(class) => class.take().unwrap_or_else(|| unsafe { mi_malloc(class.size()) }.cast()),
-            None if is_plain(layout) => unsafe { mi_malloc(layout.size()) }.cast(),
+            Some(class) => class.take().unwrap_or_else(|| stretches::note(unsafe { mi_malloc(class.size()) }.cast())),
+            None if is_plain(layout) => stretches::note(unsafe { mi_malloc(layout.size()) }.cast()),
             None => unsafe { mi_malloc_aligned(layout.size(), layout.align()) }.cast(),
         }
     }

@@ -34,6 +34,7 @@ mod file;
 mod from_files;
 mod global;
 mod habits;
+mod heap;
 mod hints;
 mod job;
 mod last_words;
