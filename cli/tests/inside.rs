@@ -242,6 +242,23 @@ fn commands_run_beside_a_job() {
 }
 
 #[test]
+fn a_step_that_is_killed_with_its_job_or_comes_too_late_is_told_why() {
+    let cluster = Cluster::with_machines();
+    let [deaf, begun] = ["deaf", "begun"].map(|name| cluster.path(name));
+    let ignores = |mark: &std::path::Path| format!("trap '' TERM; touch '{}'; sleep 60", mark.display());
+    let job = cluster.submit(&["--kill-grace", "3s"], &ignores(&deaf));
+    cluster.until_state(&job, "RUNNING");
+    let exec = |script: &str| Running::start(cluster.command(&["exec", &job, "--", "sh", "-c", script]));
+    let killed = exec(&ignores(&begun));
+    cluster.until("both run", |_| deaf.exists() && begun.exists());
+    cluster.ares(&["cancel", &job]).ok();
+    let late = exec(&ignores(&begun));
+    for step in [killed, late] {
+        step.ended().refused(1, &[&format!("Job {job} "), "and this command with it: cancelled by "]);
+    }
+}
+
+#[test]
 fn the_output_of_all_processes_has_their_numbers_where_it_is_asked_for() {
     let cluster = Cluster::with_machines();
     let options = ["--ranks-per-node", "2", "--", "sh", "-c", "echo from $RANK"];

@@ -85,10 +85,16 @@ fn code_of(exit: v1::Exit) -> u8 {
 pub async fn conclude(follower: &Follower, over: Over, (job_id, token): (u64, u64), rank: u32) -> Outcome {
     /// The codes after SIGHUP, SIGKILL and SIGTERM, one of which ends a step with its job.
     const ENDED: [u8; 3] = [129, 137, 143];
-    if let Over::Ended(StepEnd { exit: Some(exit), .. }) = &over
-        && ENDED.contains(&code_of(*exit))
-    {
-        end_of_attempt(follower, job_id, token).await.iter().for_each(|told| eprintln!("{told}"));
+    match &over {
+        Over::Ended(StepEnd { exit: Some(exit), .. }) if ENDED.contains(&code_of(*exit)) => {
+            end_of_attempt(follower, job_id, token).await.iter().for_each(|told| eprintln!("{told}"));
+        }
+        Over::Gone { .. } => {
+            if let Some(told) = end_of_attempt(follower, job_id, token).await {
+                return Err(Failure::new(FAILURE, told));
+            }
+        }
+        _ => {}
     }
     over.outcome(job_id, rank)
 }
@@ -248,7 +254,12 @@ impl Talk<'_> {
                             continue;
                         }
                         // A second call would start a second step.
-                        Err(status) if matches!(self.what, What::Start(_)) => return Err(self.refused(&status)),
+                        Err(status) if matches!(self.what, What::Start(_)) => {
+                            return match status.code() {
+                                Code::NotFound => Ok(Over::Gone { has_begun: false, why: status.message().into() }),
+                                _ => Err(self.refused(&status)),
+                            };
+                        }
                         Err(status) => status,
                     }
                 }

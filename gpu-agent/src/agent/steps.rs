@@ -78,8 +78,8 @@ impl Logs {
             _ if !dir.exists() => missing(&self.attempts, token),
             _ if has_ended(&dir) => error::refusal(reason::NOT_FOUND, format!("attempt {token} has ended here")),
             _ if !runs() => Status::unavailable(format!("attempt {token} has not started yet")),
-            (io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused, Some(What::Step(1..))) => {
-                error::refusal(reason::NOT_FOUND, format!("{name} of attempt {token} has ended"))
+            (io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused, Some(What::Step(step @ 1..))) => {
+                error::refusal(reason::NOT_FOUND, format!("step {step} has ended"))
             }
             (io::ErrorKind::NotFound, Some(What::Step(_))) => {
                 let what =
