@@ -41,7 +41,7 @@ fn follow() {
 
 fn map(start: usize) {
     for piece in (start..start + BYTES).step_by(PIECE) {
-        // SAFETY: this changes no byte, whoever owns the addresses. It fails for those that can't be written.
+        // SAFETY: this changes no byte, also of a mapping that is not the heap's. It fails for addresses that can't be written.
         if unsafe { madvise(without_provenance_mut(piece), PIECE, Advice::LinuxPopulateWrite) }.is_err() {
             return;
         }
