@@ -246,7 +246,7 @@ fn a_step_that_is_killed_with_its_job_or_comes_too_late_is_told_why() {
     let cluster = Cluster::with_machines();
     let [deaf, begun] = ["deaf", "begun"].map(|name| cluster.path(name));
     let ignores = |mark: &std::path::Path| format!("trap '' TERM; touch '{}'; sleep 60", mark.display());
-    let job = cluster.submit(&["--kill-grace", "3s"], &ignores(&deaf));
+    let job = cluster.submit(&["--kill-grace", "6s"], &ignores(&deaf));
     cluster.until_state(&job, "RUNNING");
     let exec = |script: &str| Running::start(cluster.command(&["exec", &job, "--", "sh", "-c", script]));
     let killed = exec(&ignores(&begun));
