@@ -6,7 +6,7 @@ use statemachine::record::Abroad;
 use statemachine::{Command, JobId};
 
 use super::Story;
-use super::site::{id_of, name_of};
+use super::site::{Site, id_of, name_of};
 use super::world::{BUSY_MS, Message, TICK_MS, Word, World};
 
 /// In [`Story::LateJoin`] the first cluster is copied, then the last one joins it, then it is restored.
@@ -40,6 +40,7 @@ impl World {
             }
             return;
         }
+        self.end_lingering();
         if self.now_ms.is_multiple_of(20_000) {
             (0..self.sites.len()).for_each(|at| self.clean_up(at));
         }
@@ -84,20 +85,41 @@ impl World {
         self.setup.story != Story::Herd && self.now_ms < BUSY_MS
     }
 
-    /// At times a user calls a job back while its offer is on a slow way. Returns how much longer the message takes.
-    pub fn overtake(&mut self, message: &Message) -> u64 {
-        let Word::Ledger(Ledger { offers, .. }, _) = &message.word else { return 0 };
+    /// At times an offer lingers on its way, while a user calls its job back or home is restored. Returns whether this one does.
+    pub fn overtake(&mut self, message: &Message) -> bool {
+        let Word::Ledger(Ledger { offers, .. }, _) = &message.word else { return false };
         let may = self.is_stormy() && self.sites[message.from].leads(self.now_ms);
-        let Some(offer) = offers.first().filter(|_| may && self.rng.chance(60)) else { return 0 };
-        self.commit(message.from, Command::Requeue { job: offer.origin.job });
-        self.rng.range(1_500, 6_000)
+        let Some(offer) = offers.first().filter(|_| may && self.rng.chance(100)) else { return false };
+        if matches!(self.setup.story, Story::Restores | Story::Death) && self.rng.chance(400) {
+            self.restore(message.from);
+        } else {
+            self.commit(message.from, Command::Requeue { job: offer.origin.job });
+        }
+        let least_ms = self.rng.pick(&[1_500, 6_000, 40_000]);
+        self.lingering.push((self.now_ms + least_ms, message.clone()));
+        true
+    }
+
+    /// An offer that has lingered comes when the partner could start it, and is the last thing that it hears for a while.
+    fn end_lingering(&mut self) {
+        let (now_ms, sites) = (self.now_ms, &self.sites);
+        let has_room = |site: &Site| site.leads(now_ms) && site.state.leases.len() < site.state.nodes.len();
+        let is_due = |(at_ms, message): &mut (u64, Message)| *at_ms <= now_ms && has_room(&sites[message.to]);
+        let Some((_, message)) = self.lingering.extract_if(.., is_due).next() else { return };
+        self.silence(message.from, message.to);
+        self.audit.count("an offer came late", 1);
+        self.deliver(message);
     }
 
     /// At times an offer is the last thing that a partner hears for a while, so that no later ledger corrects it.
     pub fn fall_silent(&mut self, from: usize, to: usize, ledger: &Ledger) {
         if self.is_stormy() && !ledger.offers.is_empty() && self.rng.chance(200) {
-            self.cut_until_ms[from][to] = self.cut_until_ms[from][to].max(self.now_ms + 4_000);
+            self.silence(from, to);
         }
+    }
+
+    fn silence(&mut self, from: usize, to: usize) {
+        self.cut_until_ms[from][to] = self.cut_until_ms[from][to].max(self.now_ms + 4_000);
     }
 
     fn live_jobs(&self, at: usize) -> Vec<JobId> {

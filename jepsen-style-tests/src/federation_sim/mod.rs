@@ -67,6 +67,7 @@ pub const REQUIRED: &[&str] = &[
     "a result came home",
     "a job came back",
     "an offer was declined",
+    "an offer came late",
     "a loan was taken up after a restore",
     "a loan ended by its time bound",
     "a guest lapsed",

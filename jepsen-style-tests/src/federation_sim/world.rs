@@ -50,6 +50,8 @@ pub struct World {
     pub slow_until_ms: u64,
     /// With the time of their arrival.
     pub flying: Vec<(u64, Message)>,
+    /// Offers that wait for room at the partner, with the earliest time of their arrival.
+    pub lingering: Vec<(u64, Message)>,
     /// Those that could do harm when they come again.
     pub sent: Vec<Message>,
     pub audit: Audit,
@@ -68,6 +70,7 @@ impl World {
             cut_until_ms: vec![vec![0; clusters]; clusters],
             slow_until_ms: 0,
             flying: Vec::new(),
+            lingering: Vec::new(),
             sent: Vec::new(),
             audit: Audit::default(),
             loud,
@@ -277,8 +280,9 @@ impl World {
             return;
         }
         let way_ms = if self.now_ms < self.slow_until_ms { self.rng.range(0, 25_000) } else { 0 };
-        let overtaken_ms = self.overtake(&message);
-        self.flying.push((self.now_ms + way_ms + overtaken_ms, message));
+        if !self.overtake(&message) {
+            self.flying.push((self.now_ms + way_ms, message));
+        }
     }
 
     pub fn deliver(&mut self, Message { from, to, term, word }: Message) {
