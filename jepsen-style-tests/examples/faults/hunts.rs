@@ -17,7 +17,7 @@ pub struct Planted {
     /// These bugs alone, comma-separated [default: all that this tier can reach]
     #[arg(long, value_name = "BUGS", value_delimiter = ',', value_parser = planted_bug)]
     pub only: Vec<String>,
-    /// So many of them only, counted on from the one with number `--from` in the list, without those that take hundreds of seeds
+    /// So many of them only, counted on from the one with number `--from` in the list
     #[arg(long, value_name = "COUNT")]
     pub some: Option<usize>,
     #[arg(long, default_value_t = 0, requires = "some", value_name = "NUMBER")]
@@ -58,7 +58,6 @@ pub fn hunt(options: &Planted) -> ExitCode {
     }
     println!("{:<22} {:<22} {:>5}  checks that failed before", "bug", "caught by", "seeds");
     let wanted = |bug: &&planted::Bug| match options.only.is_empty() {
-        true if options.some.is_some() && bugs::is_rare(**bug) => false,
         true => bugs::out_of_reach(**bug).is_none() || cfg!(feature = "simulated") && bugs::in_raft(**bug),
         false => options.only.iter().any(|name| name == bug.name()),
     };

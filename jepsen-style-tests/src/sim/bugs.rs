@@ -87,11 +87,6 @@ pub fn in_federation(bug: Bug) -> bool {
     bug >= Bug::UnknownIsBack
 }
 
-/// Whether hundreds of seeds may pass before one shows the bug.
-pub fn is_rare(bug: Bug) -> bool {
-    matches!(bug, Bug::NoMargin | Bug::AckAfterEnd)
-}
-
 /// What the seeds with one bug showed.
 #[derive(Clone, Debug)]
 pub struct Caught {
@@ -104,8 +99,11 @@ pub struct Caught {
 /// The faults without which hardly a seed shows the bug; empty = any do.
 fn shown_by(bug: Bug) -> &'static [&'static str] {
     match bug {
+        Bug::AckAfterEnd => &["late_word"],
+        Bug::AckWithoutQuorum => &["isolate_leader"],
         Bug::DeadlineFromAck => &["slow_words"],
         Bug::MonotonicClock => &["suspend"],
+        Bug::NoMargin => &["stubborn", "mute_agent"],
         _ => &[],
     }
 }
