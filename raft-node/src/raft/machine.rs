@@ -108,6 +108,8 @@ struct Live {
     half_applied: bool,
     /// Bytes of entries applied since the last cut.
     uncut_bytes: usize,
+    /// Changed records at which the next cut is due.
+    cut_due: usize,
     /// Position of the last cut.
     cut_at: LogPosition,
     /// Number of the last record of the audit log that this replica has logged.
@@ -143,8 +145,10 @@ impl Shared {
         };
         let applied = applied_of(&state);
         let (cut_at, logged_act) = (state.meta.applied, state.last_act());
+        let cut_due = draw_cut_due();
+        let live = Live { state, half_applied: false, uncut_bytes: 0, cut_due, cut_at, logged_act, to_digest: None };
         let shared = Self {
-            live: Mutex::new(Live { state, half_applied: false, uncut_bytes: 0, cut_at, logged_act, to_digest: None }),
+            live: Mutex::new(live),
             image: Mutex::new(Some(Arc::new(image))),
             writing: Mutex::default(),
             dir: dir.to_owned(),
@@ -255,6 +259,7 @@ impl Shared {
             return None;
         }
         live.uncut_bytes = 0;
+        live.cut_due = draw_cut_due();
         live.cut_at = live.state.meta.applied;
         self.image_behind.send_if_modified(|behind| std::mem::replace(behind, false));
         Some(live.state.cut())
@@ -475,16 +480,16 @@ impl Shared {
     /// Publishes the state's progress after a batch, and wakes the image's thread if it has enough to write. Logs new
     /// records of the audit log, for copies outside the cluster.
     pub(super) fn publish(&self, bytes: u64) {
-        let (applied, uncut, behind, acts) = {
+        let (applied, is_cut_due, behind, acts) = {
             let mut live = self.live();
             let uncut = live.state.uncut();
             let behind = uncut >= BEHIND_RECORDS || live.uncut_bytes >= BEHIND_BYTES;
-            (applied_of(&live.state), uncut, behind, live.new_acts())
+            (applied_of(&live.state), uncut >= live.cut_due, behind, live.new_acts())
         };
         acts.iter().for_each(|act| tracing::info!(target: "audit", "{act}"));
         self.applied.send_replace(applied);
         self.image_behind.send_if_modified(|now| std::mem::replace(now, behind) != behind);
-        if uncut >= CUT_RECORDS {
+        if is_cut_due {
             self.bell.cut_now();
         }
         self.marks.send_if_modified(|marks| {
@@ -492,6 +497,11 @@ impl Shared {
             marks.bytes_since_snapshot >= super::settings::SNAPSHOT_BYTES
         });
     }
+}
+
+/// By chance, or all replicas would write their images behind the same entry, and no majority had its disks free for the log.
+fn draw_cut_due() -> usize {
+    rand::random_range(CUT_RECORDS / 2..=CUT_RECORDS * 3 / 2)
 }
 
 pub(super) fn payload_len(entry: &Entry) -> usize {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use statemachine::storage::LogBounds;
 use statemachine::{Cmd, Command, LEVEL};
 
+use super::super::bell::Order;
 use super::super::image::Writer;
 use super::super::types::{Membership, Peer};
 use super::*;
@@ -60,6 +61,25 @@ fn the_image_waits_for_the_log() {
     durable.send_replace(Some(2));
     writer.finish();
     assert_eq!(shared.marks().borrow().image, Some(2));
+}
+
+#[test]
+fn replicas_cut_behind_different_entries() {
+    let cuts = || {
+        let dir = tempfile::tempdir().expect("a directory");
+        let shared = shared(dir.path());
+        let is_due = |index: &u64| {
+            shared.apply(&entry(*index, LEVEL)).expect("applied");
+            shared.publish(0);
+            shared.bell.wait(Instant::now()) == Order::CutNow
+        };
+        let records = |_| shared.take_cut().expect("something has changed").records();
+        (1..).filter(is_due).map(records).take(2).collect::<Vec<_>>()
+    };
+    let (one, other) = (cuts(), cuts());
+    assert_ne!(one, other);
+    let around = CUT_RECORDS / 2..2 * CUT_RECORDS;
+    assert!(one.iter().chain(&other).all(|records| around.contains(records)), "{one:?}, {other:?}");
 }
 
 /// A small file system in a mount namespace of its own; `None` where mounting is not allowed.

@@ -27,7 +27,7 @@ use crate::state::State;
 pub const BEHIND_RECORDS: usize = 262_144;
 /// The same limit in bytes of entries applied since the last cut.
 pub const BEHIND_BYTES: usize = 256 << 20;
-/// A cut is due once this many records have changed (syncs of the log wait while the disk takes a cut), ...
+/// A cut is due once about this many records have changed (syncs of the log wait while the disk takes a cut), ...
 pub const CUT_RECORDS: usize = 8_192;
 /// ... or once the oldest change is this old, in ms. Cuts don't overlap, so they grow with the load, and a record that
 /// changes twice between them is written once.
