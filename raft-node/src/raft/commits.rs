@@ -11,11 +11,15 @@ use super::types::TypeConfig;
 
 /// After an append with so many bytes more entries are likely to follow. The entries of a lone job are smaller, and its watchers on a
 /// follower hear of them without delay.
-const BUSY_BYTES: usize = 2 << 10;
+pub(super) const BUSY_BYTES: usize = 2 << 10;
 /// How long the news waits for them.
 const WAIT: Duration = Duration::from_millis(3);
 
-type Append = AppendEntriesRequest<TypeConfig>;
+pub(super) type Append = AppendEntriesRequest<TypeConfig>;
+
+pub(super) fn bytes_of(append: &Append) -> usize {
+    append.entries.iter().map(payload_len).sum()
+}
 
 /// The appends of one stream, without empty ones that the next replaces in time. That one begins at the same entry and knows the same
 /// commit or a later one, and openraft counts its answer for both.
@@ -32,7 +36,7 @@ pub(super) fn with_next_entries(appends: impl Stream<Item = Append> + Unpin) -> 
             };
             let _ = tokio::time::timeout(WAIT, replaced).await;
         }
-        let is_busy = append.entries.iter().map(payload_len).sum::<usize>() >= BUSY_BYTES;
+        let is_busy = bytes_of(&append) >= BUSY_BYTES;
         Some((append, (appends, is_busy)))
     })
 }
