@@ -150,8 +150,12 @@ impl World {
         }
         // A former leader could do harm where a time bound can bring a running guest back to home's machines.
         let is_delicate = self.setup.story == Story::Cuts && self.runs_there(at, other, |it| it.return_after_ms > 0);
+        if is_delicate && self.cut_until_ms[at][other] <= now_ms && self.every(6) {
+            self.outlast_bound(at, other);
+        }
         let is_deposed = self.sites[at].deposed.as_ref().is_some_and(|(.., until_ms)| now_ms < *until_ms);
-        if !is_deposed && self.every(if is_delicate { 4 } else { 20 }) {
+        let calm_s = if is_delicate { 4 } else { 20 };
+        if !is_deposed && self.every(if now_ms < self.sites[at].restless_until_ms { 2 } else { calm_s }) {
             self.say(format_args!("c{at} gets another leader"));
             let site = &mut self.sites[at];
             let former = site.elect(now_ms + self.rng.range(0, 2_000));
@@ -162,6 +166,22 @@ impl World {
                 self.cut_until_ms[at].fill(now_ms + 60_000);
             }
         }
+    }
+
+    /// Home and a partner are parted for longer than a guest's time bound. Meanwhile the partner gets one leader after the other, or home's
+    /// last answer again and again: neither may renew the guest's right.
+    fn outlast_bound(&mut self, home: usize, partner: usize) {
+        let until_ms = self.now_ms + 60_000;
+        self.cut_until_ms[home][partner] = until_ms;
+        self.cut_until_ms[partner][home] = until_ms.max(self.cut_until_ms[partner][home]);
+        if self.rng.chance(500) {
+            self.sites[partner].restless_until_ms = until_ms;
+            return;
+        }
+        let is_answer =
+            |it: &&Message| (it.from, it.to) == (home, partner) && matches!(it.word, Word::Ledger(_, Some(_)));
+        let Some(last) = self.sent.iter().rfind(is_answer) else { return };
+        self.flying.extend((self.now_ms..until_ms).step_by(8_000).map(|at_ms| (at_ms, last.clone())));
     }
 
     /// Old messages come again, to this cluster or to any.

@@ -29,6 +29,8 @@ pub struct Site {
     pub leader: Leader,
     /// A former leader that does not know it, with its state, and until when it lives.
     pub deposed: Option<(Leader, State, u64)>,
+    /// Until then its leaders last seconds.
+    pub restless_until_ms: u64,
     pub machines: Vec<Machine>,
     pub cache: Cache,
     pub copy: Option<State>,
@@ -76,6 +78,7 @@ impl Site {
             leader: Leader::new(1, &state, 0, clusters),
             state,
             deposed: None,
+            restless_until_ms: 0,
             machines: (0..machines).map(Machine::new).collect(),
             cache: Cache::default(),
             copy: None,
