@@ -165,9 +165,9 @@ impl Replica {
         self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id])), false).await
     }
 
-    /// Hands leadership to `to`, or to the most up-to-date voter. Returns when another replica leads.
-    pub async fn transfer(&self, to: Option<u64>) -> Result<(), MemberError> {
-        let to = match to {
+    /// Hands leadership to `chosen`, or to the most up-to-date voter. Returns when another replica leads; an error if it is not the chosen one.
+    pub async fn transfer(&self, chosen: Option<u64>) -> Result<(), MemberError> {
+        let to = match chosen {
             None => self
                 .leading(upkeep::successor)?
                 .ok_or_else(|| MemberError::Refused("no other voter is alive".to_owned()))?,
@@ -189,7 +189,12 @@ impl Replica {
         let me = self.id();
         let moved = metrics.wait_until(|metrics| metrics.current_leader.is_some_and(|leader| leader != me));
         match tokio::time::timeout(TRANSFER, moved).await {
-            Ok(Ok(_)) => Ok(()),
+            Ok(Ok(metrics)) => match metrics.current_leader.filter(|leader| chosen.is_some() && *leader != to) {
+                Some(other) => {
+                    Err(MemberError::Refused(format!("replica {to} did not take over, replica {other} leads now")))
+                }
+                None => Ok(()),
+            },
             Ok(Err(_)) => Err(MemberError::Stopped),
             Err(_) => Err(MemberError::Unknown),
         }

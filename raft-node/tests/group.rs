@@ -142,6 +142,18 @@ async fn leadership_can_be_handed_to_a_chosen_replica() {
     group.stop_all().await;
 }
 
+/// It counts as alive for a moment. The others then elect one of themselves.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_to_a_replica_that_has_just_died_is_no_success() {
+    let mut group = Group::of(3).await;
+    let leader = group.leader().await;
+    let dead = (leader + 1) % 3;
+    let id = group.replica(dead).id();
+    group.kill(dead).await;
+    group.replica(leader).transfer(Some(id)).await.expect_err("the chosen replica does not lead");
+    group.stop_all().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_replicas_killed_resume_by_themselves() {
     let mut group = Group::of(3).await;
