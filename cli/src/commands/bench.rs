@@ -1,6 +1,6 @@
 //! `ares bench`: closed-loop load, and a check afterwards that no acknowledged job is missing.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -117,12 +117,10 @@ fn submit(global: &Global, named: &[String], demand: Demand, no_check: bool) -> 
     runtime()?.block_on(async {
         let load = submit_load(global, &named, &demand).await?;
         let mut report = load.report(&demand);
-        let mut missing = 0;
+        let mut checked = Checked::default();
         if !no_check {
-            let checked = check(global, &named, &load.acknowledged).await?;
-            missing = checked.iter().map(|(_, missing)| missing).sum();
-            report["missing"] =
-                checked.into_iter().map(|(server, missing)| (server, json!(missing))).collect::<Value>();
+            checked = check(global, &named, &load.acknowledged).await?;
+            report["missing"] = json!(checked.missing);
         }
         match global.output {
             Format::Json | Format::Jsonl => output::json(&report),
@@ -131,10 +129,18 @@ fn submit(global: &Global, named: &[String], demand: Demand, no_check: bool) -> 
                 eprintln!("{LEFT}");
             }
         }
+        let missing: usize = checked.missing.values().sum();
         if missing > 0 {
             return Err(Failure::new(FAILURE, format!("{missing} acknowledged jobs are missing")));
         }
-        Ok(ExitCode::SUCCESS)
+        match checked.unread.first() {
+            None => Ok(ExitCode::SUCCESS),
+            Some((_, code)) => {
+                let servers: Vec<&str> = checked.unread.iter().map(|(server, _)| server.as_str()).collect();
+                let failure = Failure::new(*code, format!("the jobs could not be checked on {}", servers.join(", ")));
+                Err(failure.advise("ares cluster status shows which replicas answer"))
+            }
+        }
     })
 }
 
@@ -351,17 +357,25 @@ impl Worker {
     }
 }
 
-/// How many acknowledged jobs are missing from each replica's own read.
-async fn check(
-    global: &Global,
-    servers: &[String],
-    acknowledged: &[Acknowledged],
-) -> Result<Vec<(String, usize)>, Failure> {
-    let mut checked = Vec::new();
+#[derive(Default)]
+struct Checked {
+    /// How many acknowledged jobs are missing from each replica's own read.
+    missing: BTreeMap<String, usize>,
+    /// The replicas that could not be read, each with the exit code of its failure.
+    unread: Vec<(String, u8)>,
+}
+
+async fn check(global: &Global, servers: &[String], acknowledged: &[Acknowledged]) -> Result<Checked, Failure> {
+    let mut checked = Checked::default();
     for server in servers {
         let client = fresh_client(global, std::slice::from_ref(server))?;
-        let found = all_jobs(&client).await?;
-        checked.push((server.clone(), acknowledged.iter().filter(|(id, _)| !found.contains(id)).count()));
+        match all_jobs(&client).await {
+            Ok(found) => {
+                let missing = acknowledged.iter().filter(|(id, _)| !found.contains(id)).count();
+                checked.missing.insert(server.clone(), missing);
+            }
+            Err(failure) => checked.unread.push((server.clone(), failure.code)),
+        }
     }
     Ok(checked)
 }
