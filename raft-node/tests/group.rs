@@ -427,6 +427,51 @@ async fn a_partitioned_followers_return_deposes_no_leader() {
     group.stop_all().await;
 }
 
+/// Large entries in a row are load, and the follower whose answers are held is outrun: it rests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_follower_that_rests_makes_the_majority_when_the_other_one_dies() {
+    const CALLERS: u64 = 8;
+    let mut group = Group::of(2).await;
+    let slow = group.add_place().await;
+    let wire = Wire::to(group.places[slow].peer_addr).await;
+    group.places[slow].advertise = Some(wire.addr);
+    group.start(slow, group.join_mode(group.leader().await)).await.expect("joins");
+    group.wait_voters(3).await;
+    if group.leader().await == slow {
+        group.replica(slow).transfer(None).await.expect("handed over");
+    }
+    let first = group.leader().await;
+    let (leader, stops) = (group.replica(first).clone(), Arc::new(AtomicBool::new(false)));
+    let until_more = async |more: usize| {
+        let wanted = leader.state().sessions.len() + more;
+        until(SOON, || (leader.state().sessions.len() >= wanted).then_some(())).await.expect("commits go on");
+    };
+    wire.hold_answers(true);
+    let callers = Vec::from_iter((0..CALLERS).map(|caller| {
+        let (leader, stops) = (leader.clone(), stops.clone());
+        tokio::spawn(async move {
+            let mut acknowledged = 0;
+            while !stops.load(Ordering::Relaxed) {
+                let large = Cmd { actor: "x".repeat(2 << 10), ..session(acknowledged * CALLERS + caller) };
+                let (outcome, _) = leader.propose(large).await.expect("committed");
+                assert!(is_done(&outcome), "{outcome:?}");
+                acknowledged += 1;
+            }
+            acknowledged
+        })
+    }));
+    until_more(200).await;
+    wire.hold_answers(false);
+    group.kill(1 - first).await;
+    until_more(200).await;
+    stops.store(true, Ordering::Relaxed);
+    let acknowledged: u64 = futures::future::try_join_all(callers).await.expect("no call failed").into_iter().sum();
+    group.assert_equal().await;
+    assert_eq!(group.replica(slow).state().sessions.len() as u64, acknowledged);
+    drop(leader);
+    group.stop_all().await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_over_the_limit_is_refused_and_one_just_below_travels_alone() {
     let group = Group::of(1).await;

@@ -42,7 +42,7 @@ pub(super) fn with_next_entries(appends: impl Stream<Item = Append> + Unpin) -> 
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::pin::pin;
 
     use futures::FutureExt;
@@ -51,19 +51,20 @@ mod tests {
     use super::*;
     use crate::raft::types::{Entry, EntryPayload, Payload, Vote, log_id};
 
-    /// Of one entry with so many bytes, or of none.
-    fn append((commit, bytes): (u64, usize)) -> Append {
+    /// Of so many entries, each with so many bytes.
+    pub fn append(commit: u64, entries: u64, bytes: usize) -> Append {
         let entry = Entry { log_id: log_id(1, 1, 9), payload: EntryPayload::Normal(Payload(vec![0; bytes].into())) };
         Append {
             vote: Vote::new_committed(1, 1),
             prev_log_id: None,
-            entries: (bytes > 0).then_some(entry).into_iter().collect(),
+            entries: vec![entry; entries as usize],
             leader_commit: Some(log_id(1, 1, commit)),
         }
     }
 
     fn commits(appends: impl Stream<Item = (u64, usize)> + Unpin) -> impl Stream<Item = u64> {
-        with_next_entries(appends.map(append)).map(|append| append.leader_commit.unwrap().index)
+        let appends = appends.map(|(commit, bytes)| append(commit, u64::from(bytes > 0), bytes));
+        with_next_entries(appends).map(|append| append.leader_commit.unwrap().index)
     }
 
     #[tokio::test]

@@ -95,20 +95,11 @@ mod tests {
     use std::pin::pin;
 
     use super::*;
-    use crate::raft::types::{Entry, EntryPayload, Payload, Vote, log_id};
+    use crate::raft::commits::tests::append;
+    use crate::raft::types::log_id;
 
     const STORED: u64 = 7;
     const OUTRUN: u64 = STORED + 1;
-
-    fn append(commit: u64, entries: u64, bytes: usize) -> Append {
-        let entry = Entry { log_id: log_id(1, 1, 9), payload: EntryPayload::Normal(Payload(vec![0; bytes].into())) };
-        Append {
-            vote: Vote::new_committed(1, 1),
-            prev_log_id: None,
-            entries: vec![entry; entries as usize],
-            leader_commit: Some(log_id(1, 1, commit)),
-        }
-    }
 
     /// Of a follower that has answered up to [`STORED`], and has had load until `now`.
     fn loaded(turns: &Turns, follower: u64, now: Instant) -> Rests {
