@@ -135,9 +135,11 @@ fn submit(global: &Global, named: &[String], demand: Demand, no_check: bool) -> 
         }
         match checked.unread.first() {
             None => Ok(ExitCode::SUCCESS),
-            Some((_, code)) => {
-                let servers: Vec<&str> = checked.unread.iter().map(|(server, _)| server.as_str()).collect();
-                let failure = Failure::new(*code, format!("the jobs could not be checked on {}", servers.join(", ")));
+            Some((_, first)) => {
+                let servers =
+                    Vec::from_iter(checked.unread.iter().map(|(server, why)| format!("{server} ({})", why.message)));
+                let failure =
+                    Failure::new(first.code, format!("the jobs could not be checked on {}", servers.join(", ")));
                 Err(failure.advise("ares cluster status shows which replicas answer"))
             }
         }
@@ -361,8 +363,8 @@ impl Worker {
 struct Checked {
     /// How many acknowledged jobs are missing from each replica's own read.
     missing: BTreeMap<String, usize>,
-    /// The replicas that could not be read, each with the exit code of its failure.
-    unread: Vec<(String, u8)>,
+    /// The replicas that could not be read.
+    unread: Vec<(String, Failure)>,
 }
 
 async fn check(global: &Global, servers: &[String], acknowledged: &[Acknowledged]) -> Result<Checked, Failure> {
@@ -374,7 +376,7 @@ async fn check(global: &Global, servers: &[String], acknowledged: &[Acknowledged
                 let missing = acknowledged.iter().filter(|(id, _)| !found.contains(id)).count();
                 checked.missing.insert(server.clone(), missing);
             }
-            Err(failure) => checked.unread.push((server.clone(), failure.code)),
+            Err(failure) => checked.unread.push((server.clone(), failure)),
         }
     }
     Ok(checked)
