@@ -36,6 +36,26 @@ fn a_check_misses_replicas_that_were_removed() {
     cluster.ares(&["cluster", "status", "--replicas", "3"]).misused(&["--check"]);
 }
 
+fn leader(cluster: &Cluster) -> usize {
+    let all = cluster.json(&["cluster", "status"]);
+    let leads = all.as_array().and_then(|all| all.iter().find(|status| status["role"] == "LEADER")).expect("a leader");
+    cluster.servers.iter().position(|server| leads["address"] == server.as_str()).expect("one of the cluster")
+}
+
+#[test]
+fn a_transfer_names_the_new_leader_and_an_election_is_no_firewall() {
+    let mut cluster = Cluster::start();
+    cluster.join();
+    cluster.join();
+    let transfer = cluster.ares(&["cluster", "transfer"]).ok();
+    let leader = leader(&cluster);
+    cluster.kill_replica(leader);
+    let status = cluster.ares(&["cluster", "status"]).ok().shows(&["DOWN", "Connection refused"]);
+    assert!(!status.err.contains("firewall"), "{}", status.err);
+    assert!(!status.out.contains("no replica answered"), "{}", status.out);
+    transfer.says(&[&format!("The replica at {} leads.", cluster.servers[leader])]);
+}
+
 #[test]
 fn a_replica_in_memory_says_so() {
     let Ok(dir) = tempfile::tempdir_in("/dev/shm") else {

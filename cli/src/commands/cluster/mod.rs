@@ -115,8 +115,8 @@ pub fn run(args: Args, global: Global) -> Outcome {
             runtime()?.block_on(client.add_replica(request))?.members
         }
         Verb::Promote { id } => {
-            let id = id_of(&global, &id)?;
-            change(&global, |client, request| async move { client.promote_replica(request).await }, id)?
+            let (replica_id, client) = (id_of(&global, &id)?, client(&global)?);
+            runtime()?.block_on(client.promote_replica(v1::ReplicaRequest { replica_id }))?.members
         }
         Verb::Remove { id } => {
             let (replica_id, client) = (known(&global, &id)?, client(&global)?);
@@ -124,10 +124,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             majority::of_few(&left, client.is_encrypted()).iter().for_each(|warning| eprintln!("{warning}"));
             left
         }
-        Verb::Transfer { id } => {
-            let id = id.map_or(Ok(0), |id| id_of(&global, &id))?;
-            change(&global, |client, request| async move { client.transfer_leader(request).await }, id)?
-        }
+        Verb::Transfer { id } => transfer(&global, id.map_or(Ok(0), |id| id_of(&global, &id))?)?,
     };
     print_members(&members, global.output);
     Ok(ExitCode::SUCCESS)
@@ -194,13 +191,17 @@ fn id_of(global: &Global, id: &str) -> Result<u64, Failure> {
     id.parse().or_else(|_| known(global, id))
 }
 
-fn change<F, Fut>(global: &Global, call: F, id: u64) -> Result<Vec<v1::Member>, Failure>
-where
-    F: FnOnce(Client, v1::ReplicaRequest) -> Fut,
-    Fut: Future<Output = Result<v1::ReplicaReply, proto::Error>>,
-{
+/// To this replica, or with 0 to any.
+fn transfer(global: &Global, replica_id: u64) -> Result<Vec<v1::Member>, Failure> {
     let client = client(global)?;
-    Ok(runtime()?.block_on(call(client, v1::ReplicaRequest { replica_id: id }))?.members)
+    runtime()?.block_on(async {
+        let members = client.transfer_leader(v1::ReplicaRequest { replica_id }).await?.members;
+        // The transfer is done, whatever becomes of this question.
+        if let Some(now) = leader_status(&client).await.ok().filter(|now| !now.leader_addr.is_empty()) {
+            eprintln!("The replica at {} leads.", now.leader_addr);
+        }
+        Ok(members)
+    })
 }
 
 /// With fewer voting replicas the cluster stops when one goes.
@@ -216,8 +217,11 @@ fn status(global: &Global, wanted: Option<usize>) -> Outcome {
         let mut found = all_statuses(&first, named, patience).await;
         // Behind an address that several replicas share, their own ones may lead nowhere, and would use up a read's time.
         found.iter().filter(|(_, reply)| reply.is_err()).for_each(|(address, _)| first.found_silent(address));
-        if majority::has_leader_by_hearsay(&found) && !is_led(&first, patience).await {
-            majority::forget_leader(&mut found);
+        if majority::has_leader_by_hearsay(&found) {
+            match is_led(&first, patience).await {
+                true => ask_again(&first, &mut found, patience).await,
+                false => majority::forget_leader(&mut found),
+            }
         }
         found
     });
@@ -252,6 +256,13 @@ async fn is_led(client: &Client, patience: Duration) -> bool {
     let patience = patience.min(LED);
     let client = client.with_patience(Patience { call: patience, attempt: patience });
     client.get_policy(v1::GetPolicyRequest::default()).await.is_ok()
+}
+
+/// The read may have waited for an election, so the replicas that answered may name another leader now.
+async fn ask_again(client: &Client, found: &mut Found, patience: Duration) {
+    for (address, reply) in found.iter_mut().filter(|(_, reply)| reply.is_ok()) {
+        *reply = status_of(patience, client, address).await;
+    }
 }
 
 async fn all_statuses(
@@ -355,10 +366,13 @@ fn status_row(
             json: json::status(address, status),
         },
         Err(error) => {
-            let (role, note) = match is_member {
-                true if is_refused(error) => ("REFUSES", error.to_string()),
-                true => ("DOWN", error.to_string()),
-                false => ("NO MEMBER", "no replica of the group has this address: leave it out of --server".to_owned()),
+            let (role, note) = match error {
+                _ if !is_member => {
+                    ("NO MEMBER", "no replica of the group has this address: leave it out of --server".to_owned())
+                }
+                _ if is_refused(error) => ("REFUSES", error.to_string()),
+                proto::Error::Unreachable(why) => ("DOWN", why.clone()),
+                _ => ("DOWN", error.to_string()),
             };
             Row {
                 name: address.to_owned(),
