@@ -175,7 +175,7 @@ impl Replica {
                 let (voter, alive) = self.leading(|metrics| (is_voter(metrics, to), upkeep::is_alive(metrics, to)))?;
                 if !voter || !alive {
                     let what = if voter { "does not answer" } else { "is no voter" };
-                    return Err(MemberError::Refused(format!("replica {to} {what}")));
+                    return Err(MemberError::Refused(format!("{} {what}", self.called(to))));
                 }
                 to
             }
@@ -191,12 +191,21 @@ impl Replica {
         match tokio::time::timeout(TRANSFER, moved).await {
             Ok(Ok(metrics)) => match metrics.current_leader.filter(|leader| chosen.is_some() && *leader != to) {
                 Some(other) => {
-                    Err(MemberError::Refused(format!("replica {to} did not take over, replica {other} leads now")))
+                    let (to, other) = (self.called(to), self.called(other));
+                    Err(MemberError::Refused(format!("{to} did not take over and may be down; {other} leads now")))
                 }
                 None => Ok(()),
             },
             Ok(Err(_)) => Err(MemberError::Stopped),
             Err(_) => Err(MemberError::Unknown),
+        }
+    }
+
+    /// A replica in a message: `ares cluster status` shows addresses, and no ids.
+    fn called(&self, id: u64) -> String {
+        match self.members().iter().find(|member| member.id == id) {
+            Some(member) => format!("replica {id} at {}", member.peer.api_addr),
+            None => format!("replica {id}"),
         }
     }
 

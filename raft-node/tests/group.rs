@@ -150,7 +150,10 @@ async fn a_transfer_to_a_replica_that_has_just_died_is_no_success() {
     let dead = (leader + 1) % 3;
     let id = group.replica(dead).id();
     group.kill(dead).await;
-    group.replica(leader).transfer(Some(id)).await.expect_err("the chosen replica does not lead");
+    match group.replica(leader).transfer(Some(id)).await.expect_err("the chosen replica does not lead") {
+        MemberError::Refused(why) => assert!(why.contains(&group.places[dead].api_addr.to_string()), "{why}"),
+        other => assert_eq!(other, MemberError::Unknown, "on a busy machine the election outlasts the call"),
+    }
     group.stop_all().await;
 }
 
