@@ -39,7 +39,7 @@ fn load_whose_jobs_end(cluster: &Cluster) {
     let with_a_dead_one = format!("127.0.0.1:1,{}", cluster.servers[0]);
     let ran =
         cluster.ares(&["bench", "submit", "--servers", &with_a_dead_one, "--clients", "2", "--jobs", "6"]).code(6);
-    ran.shows(&["ops_per_s", &cluster.servers[0]]).says(&[
+    ran.shows(&["ops_per_s", "unchecked", &cluster.servers[0]]).says(&[
         "could not be checked on 127.0.0.1:1 (",
         "Connection refused",
         "ares bench clean",

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use crate::Global;
 use crate::connect::calls::cancel;
 use crate::connect::{address, client, known_to, runtime, servers, users_ca};
-use crate::exit::{FAILURE, Failure, Outcome};
+use crate::exit::{FAILURE, Failure, Outcome, UNAVAILABLE};
 use crate::last_words::LastWords;
 use crate::many;
 use crate::output::{self, Format};
@@ -121,6 +121,9 @@ fn submit(global: &Global, named: &[String], demand: Demand, no_check: bool) -> 
         if !no_check {
             checked = check(global, &named, &load.acknowledged).await?;
             report["missing"] = json!(checked.missing);
+            if !checked.unread.is_empty() {
+                report["unchecked"] = checked.unread.iter().map(|(server, _)| server.as_str()).collect();
+            }
         }
         match global.output {
             Format::Json | Format::Jsonl => output::json(&report),
@@ -376,13 +379,16 @@ async fn check(global: &Global, servers: &[String], acknowledged: &[Acknowledged
                 let missing = acknowledged.iter().filter(|(id, _)| !found.contains(id)).count();
                 checked.missing.insert(server.clone(), missing);
             }
-            Err(failure) => checked.unread.push((server.clone(), failure)),
+            Err(proto::Error::Unreachable(why)) => {
+                checked.unread.push((server.clone(), Failure::new(UNAVAILABLE, why)))
+            }
+            Err(error) => checked.unread.push((server.clone(), error.into())),
         }
     }
     Ok(checked)
 }
 
-async fn all_jobs(client: &Client) -> Result<BTreeSet<u64>, Failure> {
+async fn all_jobs(client: &Client) -> Result<BTreeSet<u64>, proto::Error> {
     let mut found = BTreeSet::new();
     let mut after = String::new();
     loop {
