@@ -284,6 +284,7 @@ fn without_a_quorum_every_call_says_so() {
     ask(&["lock", "acquire", "x"]).refused(6, &["NO_QUORUM"]);
     ask(&["queue", "--stale"]).ok();
     let status = ask(&["cluster", "status"]).ok().shows(&["DOWN"]);
+    assert_eq!(status.out.contains("LEADER"), status.out.contains("has no quorum"), "{status:?}");
     status.says(&["NO QUORUM: 1 of 2 voting replicas does not answer", "start them again"]);
     ask(&["cluster", "status", "--check"]).code(6);
     // Whichever of the two led: the one that is left keeps its group.

@@ -47,13 +47,16 @@ fn a_transfer_names_the_new_leader_and_an_election_is_no_firewall() {
     let mut cluster = Cluster::start();
     cluster.join();
     cluster.join();
-    let transfer = cluster.ares(&["cluster", "transfer"]).ok();
+    let transfer = cluster.ares(&["cluster", "transfer", "-o", "json"]).ok();
     let leader = leader(&cluster);
     cluster.kill_replica(leader);
     let status = cluster.ares(&["cluster", "status"]).ok().shows(&["DOWN", "Connection refused"]);
     assert!(!status.err.contains("firewall"), "{}", status.err);
     assert!(!status.out.contains("no replica answered"), "{}", status.out);
-    transfer.says(&[&format!("The replica at {} leads.", cluster.servers[leader])]);
+    let named = format!("The replica at {} leads.", cluster.servers[leader]);
+    let members = transfer.says(&[&named]).json();
+    let new = members.as_array().and_then(|all| all.iter().find(|member| member["api"] == cluster.servers[leader]));
+    assert!(new.is_some_and(|new| new["matched_index"].as_u64() > Some(0)), "{members}");
 }
 
 #[test]

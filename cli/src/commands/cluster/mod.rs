@@ -196,11 +196,12 @@ fn transfer(global: &Global, replica_id: u64) -> Result<Vec<v1::Member>, Failure
     let client = client(global)?;
     runtime()?.block_on(async {
         let members = client.transfer_leader(v1::ReplicaRequest { replica_id }).await?.members;
-        // The transfer is done, whatever becomes of this question.
-        if let Some(now) = leader_status(&client).await.ok().filter(|now| !now.leader_addr.is_empty()) {
-            eprintln!("The replica at {} leads.", now.leader_addr);
-        }
-        Ok(members)
+        // Only the new leader knows how much each member has. The transfer is done, whatever becomes of this question.
+        let Some(now) = leader_status(&client).await.ok().filter(|now| !now.leader_addr.is_empty()) else {
+            return Ok(members);
+        };
+        eprintln!("The replica at {} leads.", now.leader_addr);
+        Ok(now.members)
     })
 }
 
@@ -360,6 +361,7 @@ fn status_row(
                         "belongs to the group before the recovery: stop it and delete its directory".to_owned()
                     }
                     _ if status.disk_full => "DISK FULL: free space there, and it goes on by itself".to_owned(),
+                    _ if status.role == "LEADER" && !majority::is_at_work(found) => "has no quorum".to_owned(),
                     _ => String::new(),
                 },
             ],
