@@ -11,24 +11,32 @@ use rustix::mm::{Advice, madvise};
 
 /// Stretches that a replica may use before any is mapped ahead, so that a small one stays small.
 const SMALL: usize = 32;
+/// A replica that has had more files open maps nothing ahead: the buffers of a fleet's connections are mostly never written, and would
+/// take memory.
+const FEW_FILES: usize = 512;
 /// Bytes of one call, during which other threads can't change the process's mappings.
 const PIECE: usize = 128 << 10;
 /// Time between two looks for stretches that the allocator has given back to the kernel.
 const LOOK: Duration = Duration::from_secs(10);
 
-/// Without its thread, or before Linux 5.14, each page is mapped when it is first written.
+/// Without its thread, with many connections, or before Linux 5.14, each page is mapped when it is first written.
 pub fn map_ahead() {
     let _ = std::thread::Builder::new().name("ares-heap".to_owned()).spawn(follow);
 }
 
 fn follow() {
     stretches::watch();
+    // A parent with many open files leaves its child a large table.
+    let few = file_places().unwrap_or_default().max(FEW_FILES);
     let (mut used, mut next_look) = (BTreeSet::new(), Instant::now() + LOOK);
     loop {
         std::thread::park_timeout(LOOK);
         for start in stretches::take_new() {
             used.insert(start);
-            if used.len() > SMALL && !used.contains(&(start + BYTES)) {
+            if used.len() > SMALL
+                && !used.contains(&(start + BYTES))
+                && file_places().is_some_and(|places| places <= few)
+            {
                 map(start + BYTES);
             }
         }
@@ -37,6 +45,12 @@ fn follow() {
             next_look = Instant::now() + LOOK;
         }
     }
+}
+
+/// Places in the kernel's table of this process's open files. It grows by powers of two, and never shrinks.
+fn file_places() -> Option<usize> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    status.lines().find_map(|line| line.strip_prefix("FDSize:"))?.trim().parse().ok()
 }
 
 fn map(start: usize) {
@@ -61,6 +75,12 @@ mod tests {
     use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
 
     use super::*;
+
+    #[test]
+    fn many_open_files_are_known_after_they_are_closed() {
+        drop(rustix::io::fcntl_dupfd_cloexec(std::io::stderr(), FEW_FILES as i32).unwrap());
+        assert!(file_places() > Some(FEW_FILES));
+    }
 
     #[test]
     fn a_stretch_gets_its_pages_and_keeps_its_bytes() {
