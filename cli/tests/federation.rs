@@ -229,9 +229,11 @@ fn guests_run_as(user: &str) {
     munich.until("its attempt is refused", |munich| {
         munich.json(&["show", &job])["attempts"][0]["text"].as_str().is_some_and(|it| it.contains("no-such-account"))
     });
+    // Once its loan has gone back, a guest has only its own id.
+    let guest = berlin.json(&["show", &format!("munich/{job}")])["id"].to_string();
     munich.ares(&["cancel", &job]).ok();
     munich.until_state(&job, "CANCELLED");
-    berlin.ares(&["show", &format!("munich/{job}")]).ok().shows(&["the loan of munich/1 ended after attempt 1"]);
+    berlin.ares(&["show", &guest]).ok().shows(&["the loan of munich/1 ended after attempt 1"]);
     admin(&berlin, &["host", "munich", "--account", user]).ok();
     let ran = munich.ares(&["run", "--cluster", "berlin", "-D", "/", "--", "id", "-un"]).ok();
     assert_eq!(ran.out.trim(), user);
