@@ -34,7 +34,6 @@ mod file;
 mod from_files;
 mod global;
 mod habits;
-mod heap;
 mod hints;
 mod job;
 mod last_words;
@@ -64,7 +63,7 @@ mod words;
 
 /// The C library's allocator caused half of a busy replica's CPU cost; this one is made for many threads.
 #[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 use clap::{Args, FromArgMatches, Parser};
 use std::ffi::OsString;

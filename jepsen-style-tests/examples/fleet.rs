@@ -8,7 +8,7 @@ use jepsen_style_tests::fleet::Fleet;
 use proto::Identity;
 
 #[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Joins simulated machines to an open cluster that was made for a test, and prints their figures as a line of JSON twice a second, until
 /// its output is closed. The machines take jobs and start no process.

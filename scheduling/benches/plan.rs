@@ -22,7 +22,7 @@ use statemachine::spec::Shape;
 use statemachine::{JobId, State, TenantId, Token};
 
 #[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Tenfold from one to the next.
 const MACHINES: [usize; 3] = [100, 1_000, 10_000];

@@ -13,7 +13,7 @@ use statemachine::storage::{self, CUT_RECORDS, LogBounds, codec};
 use statemachine::{Entry, LEVEL, Outcome, State};
 
 #[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const JOBS: u64 = 100_000;
 /// Commands of an entry.

@@ -14,7 +14,7 @@ use crate::daemon::{admitted, replica_failure, start_again};
 use crate::exit::{Failure, Outcome};
 use crate::service::{Reload, Systemd};
 use crate::signals::outlive_log_rotation;
-use crate::{Global, heap, output, owner};
+use crate::{Global, output, owner};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -120,7 +120,6 @@ pub fn run(args: Args, global: Global) -> Outcome {
     descriptors::raise();
     descriptors::keep_inherited();
     let (largest_file, cpu_seconds) = (file_size::raise(), cpu_time::raise());
-    heap::map_ahead();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(api_threads()).enable_all().build()?;
     runtime.block_on(async {
         let reload = Reload::of_this_service(has_file)?;

@@ -86,7 +86,6 @@ pub(super) fn main() -> io::Result<()> {
         match unsafe { fork() } {
             Ok(ForkResult::Parent { .. }) => {}
             Ok(ForkResult::Child) => {
-                allocator::use_region();
                 let is_init = own.is_some();
                 drop((socket, namespace));
                 let mut fork = Fork { title, packet };
@@ -197,7 +196,6 @@ impl Fork {
             let Some((outcome, stay)) = outcome.zip(stay.as_mut()) else { return Ok(()) };
             self.title.set(&[IDLE.as_ref()])?;
             let Some(line) = stay.offer(&outcome) else { return Ok(()) };
-            allocator::use_region();
             let (length @ 1.., files) = receive(line, &mut self.packet)? else { return Ok(()) };
             (order, way, _) = self.take(self.request(length)?, files)?;
         }

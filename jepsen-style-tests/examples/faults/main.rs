@@ -23,7 +23,7 @@ use simulations::Sim;
 
 /// A simulation makes and drops small things all the time.
 #[global_allocator]
-static ALLOCATOR: allocator::Allocator = allocator::Allocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Fault-injection runs against real `ares` processes
 ///
