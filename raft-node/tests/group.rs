@@ -430,9 +430,8 @@ async fn a_partitioned_followers_return_deposes_no_leader() {
     group.stop_all().await;
 }
 
-/// Large entries in a row are load, and the follower whose answers are held is outrun: it rests.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_that_rests_makes_the_majority_when_the_other_one_dies() {
+async fn a_lagging_follower_makes_the_majority_when_the_other_one_dies() {
     const CALLERS: u64 = 8;
     let mut group = Group::of(2).await;
     let slow = group.add_place().await;

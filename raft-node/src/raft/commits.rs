@@ -11,15 +11,11 @@ use super::types::TypeConfig;
 
 /// After an append with so many bytes more entries are likely to follow. The entries of a lone job are smaller, and its watchers on a
 /// follower hear of them without delay.
-pub(super) const BUSY_BYTES: usize = 2 << 10;
+const BUSY_BYTES: usize = 2 << 10;
 /// How long the news waits for them.
 const WAIT: Duration = Duration::from_millis(3);
 
-pub(super) type Append = AppendEntriesRequest<TypeConfig>;
-
-pub(super) fn bytes_of(append: &Append) -> usize {
-    append.entries.iter().map(payload_len).sum()
-}
+type Append = AppendEntriesRequest<TypeConfig>;
 
 /// The appends of one stream, without empty ones that the next replaces in time. That one begins at the same entry and knows the same
 /// commit or a later one, and openraft counts its answer for both.
@@ -36,13 +32,13 @@ pub(super) fn with_next_entries(appends: impl Stream<Item = Append> + Unpin) -> 
             };
             let _ = tokio::time::timeout(WAIT, replaced).await;
         }
-        let is_busy = bytes_of(&append) >= BUSY_BYTES;
+        let is_busy = append.entries.iter().map(payload_len).sum::<usize>() >= BUSY_BYTES;
         Some((append, (appends, is_busy)))
     })
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use std::pin::pin;
 
     use futures::FutureExt;
@@ -51,20 +47,19 @@ pub(super) mod tests {
     use super::*;
     use crate::raft::types::{Entry, EntryPayload, Payload, Vote, log_id};
 
-    /// Of so many entries, each with so many bytes.
-    pub fn append(commit: u64, entries: u64, bytes: usize) -> Append {
+    /// Of one entry with so many bytes, or of none.
+    fn append((commit, bytes): (u64, usize)) -> Append {
         let entry = Entry { log_id: log_id(1, 1, 9), payload: EntryPayload::Normal(Payload(vec![0; bytes].into())) };
         Append {
             vote: Vote::new_committed(1, 1),
             prev_log_id: None,
-            entries: vec![entry; entries as usize],
+            entries: (bytes > 0).then_some(entry).into_iter().collect(),
             leader_commit: Some(log_id(1, 1, commit)),
         }
     }
 
     fn commits(appends: impl Stream<Item = (u64, usize)> + Unpin) -> impl Stream<Item = u64> {
-        let appends = appends.map(|(commit, bytes)| append(commit, u64::from(bytes > 0), bytes));
-        with_next_entries(appends).map(|append| append.leader_commit.unwrap().index)
+        with_next_entries(appends.map(append)).map(|append| append.leader_commit.unwrap().index)
     }
 
     #[tokio::test]

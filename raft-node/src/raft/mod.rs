@@ -20,7 +20,6 @@ pub mod network;
 pub mod parts;
 pub mod pool;
 mod replay;
-mod rests;
 pub mod roll_call;
 pub mod service;
 pub mod settings;

@@ -23,7 +23,6 @@ use super::ballot::VOTE;
 use super::commits::with_next_entries;
 use super::parts::snapshot_parts;
 use super::pool::{CONNECT, Client, Lane, Pool, READ_INDEX, SNAPSHOT, locked, within};
-use super::rests::{Rests, Stored};
 use super::roll_call::Asked;
 use super::types::{Peer, Snapshot, SnapshotFiles, TypeConfig, Vote};
 use super::wire::{self, AppendAnswer, SnapshotHeader, Wire, WireError};
@@ -222,10 +221,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let Some(first) = first.filter(|request| !ends(request)) else {
                 return Ok(futures::stream::empty().boxed());
             };
-            let input = input.take_while(move |request| std::future::ready(!ends(request)));
-            let stored = Stored::default();
-            let rests = Rests::new(self.pool.turns.clone(), self.to, stored.clone());
-            let input = with_next_entries(Box::pin(rests.between(input)));
+            let input = with_next_entries(input.take_while(move |request| std::future::ready(!ends(request))));
             let mut client = self.client(self.lane)?;
             let input = futures::stream::once(async { first }).chain(input);
             let (me, to, roll_call) = (self.pool.me(), self.to, self.pool.roll_call.clone());
@@ -264,11 +260,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
                     Err(status) => Some((Err(failed(RPCTypes::AppendEntries, me, to, APPEND_STALL, status)), None)),
                 }
             });
-            let answers: BoxStream<'s, _> = Box::pin(answers.inspect(move |answer| {
-                if let Ok(Ok(upto)) = answer {
-                    stored.note(*upto);
-                }
-            }));
+            let answers: BoxStream<'s, _> = Box::pin(answers);
             Ok(answers)
         })
     }

@@ -30,7 +30,6 @@ use trust::Tls;
 
 use super::ballot::Ballot;
 use super::book::Book;
-use super::rests::Turns;
 use super::roll_call::RollCall;
 use super::types::{Peer, StoredMembership};
 use super::wire;
@@ -128,7 +127,6 @@ pub struct Pool {
     pub(super) silent: Arc<AtomicBool>,
     pub ballot: Ballot,
     pub roll_call: RollCall,
-    pub(super) turns: Turns,
     /// `None` in an open cluster.
     tls: Option<Tls>,
     /// Serves all connections, whichever task asks for one first: a busy API must not delay heartbeats.
@@ -158,7 +156,6 @@ impl Pool {
             silent: Arc::default(),
             ballot: Ballot::default(),
             roll_call: RollCall::default(),
-            turns: Turns::default(),
             tls,
             runtime: Handle::current(),
         }
