@@ -38,7 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         println!("cargo:rerun-if-changed={}", file.display());
     }
     let descriptors = protox::compile(&files, [root])?;
-    let mut rpcs = Vec::new();
+    let (mut rpcs, mut methods) = (Vec::new(), String::new());
     for file in &descriptors.file {
         for service in &file.service {
             let path = |name: &str| format!("/{}.{}/{name}", file.package(), service.name());
@@ -46,14 +46,28 @@ fn main() -> Result<(), Box<dyn Error>> {
             let of = if file.package() == "etcdserverpb" { "Etcd" } else { "" };
             let named = |name: &str| (format!("{of}{}{name}", service.name()), path(name));
             rpcs.extend(service.method.iter().map(|method| named(method.name())));
+            for method in service.method.iter().filter(|_| file.package() == "ares.v1") {
+                let (name, _) = named(method.name());
+                let request = rust_type(method.input_type(), method.client_streaming());
+                let response = rust_type(method.output_type(), method.server_streaming());
+                let value = format!("Method {{ rpc: Rpc::{name}, types: PhantomData }}");
+                writeln!(methods, "pub const {name}: Method<{request}, {response}> = {value};")?;
+            }
         }
     }
-    std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("rpcs.rs"), list(&rpcs)?)?;
+    let out = std::env::var("OUT_DIR")?;
+    std::fs::write(Path::new(&out).join("rpcs.rs"), list(&rpcs)?)?;
+    std::fs::write(Path::new(&out).join("methods.rs"), methods)?;
     let generated = tonic_prost_build::configure().bytes(".ares.v1").bytes(".etcdserverpb").bytes(".mvccpb");
     // A call moves its request dozens of times, and a job has over a kilobyte.
     let generated = generated.boxed(".ares.v1.SubmitJobRequest.job");
     generated.codec_path("crate::codec::Codec").compile_fds(descriptors)?;
     Ok(())
+}
+
+fn rust_type(message: &str, is_stream: bool) -> String {
+    let path = message.replace(".ares.v1.", "crate::v1::");
+    if is_stream { format!("tonic::Streaming<{path}>") } else { path }
 }
 
 /// An enum of all calls, by name and path.

@@ -2,10 +2,9 @@
 //! the same request id until it is answered or its deadline passes. The caller makes the request and its id.
 
 mod attempts;
+mod calls;
 mod identity;
-mod submissions;
 
-use std::borrow::Borrow;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -60,6 +59,13 @@ pub struct Client {
     stays: bool,
     /// See [`Client::doubling_to`].
     longest_attempt: Duration,
+}
+
+/// Which replica must serve a call.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Target {
+    Leader,
+    AnyReplica,
 }
 
 struct Shared {
@@ -225,7 +231,7 @@ impl Client {
         F: Fn(Transport) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        Attempts::new(self, self.leader(), 0, true).run(call).await
+        self.attempts(Target::Leader).run(call).await
     }
 
     /// Calls any replica; after a failure, the next one.
@@ -234,15 +240,19 @@ impl Client {
         F: Fn(Transport) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        if self.stays {
-            return Attempts::new(self, self.leader(), 0, false).run(call).await;
+        self.attempts(Target::AnyReplica).run(call).await
+    }
+
+    fn attempts(&self, target: Target) -> Attempts<'_> {
+        if target == Target::Leader || self.stays {
+            return Attempts::new(self, self.leader(), 0, target == Target::Leader);
         }
         let start = {
             let mut known = self.known();
             known.next_read = known.next_read.wrapping_add(1);
             known.next_read
         };
-        Attempts::new(self, None, start, false).run(call).await
+        Attempts::new(self, None, start, false)
     }
 
     /// A transport to one replica, connected when it is first used.
@@ -375,115 +385,8 @@ fn connect_lazy(addr: &str, tls: Option<(Tls, Role)>) -> Result<Channel, Error> 
     })
 }
 
-// The request is passed by reference, since each attempt clones it anyway. The future of a call has some kilobytes and
-// would be copied into each future around it, so it is boxed.
-macro_rules! calls {
-    ($($(#[$doc:meta])* $via:ident $method:ident($client:path, $request:ty) -> $reply:ty;)*) => {
-        impl Client {
-            $($(#[$doc])*
-            pub async fn $method(&self, request: impl Borrow<$request>) -> Result<$reply, Error> {
-                self.$via(|transport| {
-                    let request = request.borrow().clone();
-                    Box::pin(async move { <$client>::new(transport).max_decoding_message_size(MAX_MESSAGE).$method(request).await })
-                }).await
-            })*
-        }
-    };
-}
-
 /// Largest message that a client accepts, in bytes.
 pub const MAX_MESSAGE: usize = 16 << 20;
-
-calls! {
-    leader_call cancel_job(v1::jobs_client::JobsClient<Transport>, v1::CancelJobRequest) -> v1::CancelJobReply;
-    leader_call hold_tasks(v1::jobs_client::JobsClient<Transport>, v1::SteerTasksRequest) -> v1::SteerJobReply;
-    leader_call release_tasks(v1::jobs_client::JobsClient<Transport>, v1::SteerTasksRequest) -> v1::SteerJobReply;
-    leader_call cancel_tasks(v1::jobs_client::JobsClient<Transport>, v1::CancelTasksRequest) -> v1::CancelTasksReply;
-    leader_call hold_job(v1::jobs_client::JobsClient<Transport>, v1::SteerJobRequest) -> v1::SteerJobReply;
-    leader_call release_job(v1::jobs_client::JobsClient<Transport>, v1::SteerJobRequest) -> v1::SteerJobReply;
-    leader_call requeue_job(v1::jobs_client::JobsClient<Transport>, v1::SteerJobRequest) -> v1::SteerJobReply;
-    leader_call update_job(v1::jobs_client::JobsClient<Transport>, v1::UpdateJobRequest) -> v1::UpdateJobReply;
-    leader_call resubmit_job(v1::jobs_client::JobsClient<Transport>, v1::ResubmitJobRequest) -> v1::SubmitJobReply;
-    leader_call record_checkpoint(v1::jobs_client::JobsClient<Transport>, v1::RecordCheckpointRequest) -> v1::RecordCheckpointReply;
-    read_call get_job(v1::jobs_client::JobsClient<Transport>, v1::GetJobRequest) -> v1::Job;
-    read_call why_job(v1::jobs_client::JobsClient<Transport>, v1::WhyJobRequest) -> v1::Why;
-    read_call preview_job(v1::jobs_client::JobsClient<Transport>, v1::SubmitJobRequest) -> v1::Why;
-    read_call list_jobs(v1::jobs_client::JobsClient<Transport>, v1::ListJobsRequest) -> v1::ListJobsReply;
-    read_call list_tasks(v1::jobs_client::JobsClient<Transport>, v1::ListTasksRequest) -> v1::ListTasksReply;
-    read_call watch_job(v1::jobs_client::JobsClient<Transport>, v1::WatchJobRequest) -> tonic::Streaming<v1::Job>;
-    read_call permit_steps(v1::jobs_client::JobsClient<Transport>, v1::PermitStepsRequest) -> v1::PermitStepsReply;
-    read_call get_overview(v1::overviews_client::OverviewsClient<Transport>, v1::GetOverviewRequest) -> v1::Overview;
-    read_call get(v1::keyspace_client::KeyspaceClient<Transport>, v1::GetRequest) -> v1::GetReply;
-    read_call watch(v1::keyspace_client::KeyspaceClient<Transport>, v1::WatchRequest) -> tonic::Streaming<v1::WatchReply>;
-    leader_call open_session(v1::locks_client::LocksClient<Transport>, v1::OpenSessionRequest) -> v1::OpenSessionReply;
-    leader_call keep_alive(v1::locks_client::LocksClient<Transport>, v1::KeepAliveRequest) -> v1::KeepAliveReply;
-    leader_call end_session(v1::locks_client::LocksClient<Transport>, v1::EndSessionRequest) -> v1::EndSessionReply;
-    leader_call acquire(v1::locks_client::LocksClient<Transport>, v1::AcquireRequest) -> v1::AcquireReply;
-    read_call validate(v1::locks_client::LocksClient<Transport>, v1::ValidateRequest) -> v1::ValidateReply;
-    leader_call release(v1::locks_client::LocksClient<Transport>, v1::ReleaseRequest) -> v1::ReleaseReply;
-    read_call status(v1::cluster_client::ClusterClient<Transport>, v1::StatusRequest) -> v1::StatusReply;
-    leader_call add_replica(v1::cluster_client::ClusterClient<Transport>, v1::AddReplicaRequest) -> v1::AddReplicaReply;
-    leader_call promote_replica(v1::cluster_client::ClusterClient<Transport>, v1::ReplicaRequest) -> v1::ReplicaReply;
-    leader_call remove_replica(v1::cluster_client::ClusterClient<Transport>, v1::ReplicaRequest) -> v1::ReplicaReply;
-    leader_call transfer_leader(v1::cluster_client::ClusterClient<Transport>, v1::ReplicaRequest) -> v1::ReplicaReply;
-    leader_call level(v1::cluster_client::ClusterClient<Transport>, v1::LevelRequest) -> v1::LevelReply;
-    leader_call confirm_dead(v1::cluster_client::ClusterClient<Transport>, v1::ConfirmDeadRequest) -> v1::ConfirmDeadReply;
-    leader_call set_node_admin(v1::cluster_client::ClusterClient<Transport>, v1::SetNodeAdminRequest) -> v1::SetNodeAdminReply;
-    leader_call set_gpu_admin(v1::cluster_client::ClusterClient<Transport>, v1::SetGpuAdminRequest) -> v1::SetGpuAdminReply;
-    leader_call set_tenant(v1::tenants_client::TenantsClient<Transport>, v1::SetTenantRequest) -> v1::SetTenantReply;
-    leader_call remove_tenant(v1::tenants_client::TenantsClient<Transport>, v1::RemoveTenantRequest) -> v1::RemoveTenantReply;
-    read_call list_tenants(v1::tenants_client::TenantsClient<Transport>, v1::ListTenantsRequest) -> v1::ListTenantsReply;
-    leader_call set_priority(v1::tenants_client::TenantsClient<Transport>, v1::SetPriorityRequest) -> v1::SetPriorityReply;
-    leader_call set_policy(v1::tenants_client::TenantsClient<Transport>, v1::SetPolicyRequest) -> v1::SetPolicyReply;
-    read_call get_policy(v1::tenants_client::TenantsClient<Transport>, v1::GetPolicyRequest) -> v1::Policy;
-    leader_call set_license(v1::tenants_client::TenantsClient<Transport>, v1::SetLicenseRequest) -> v1::SetLicenseReply;
-    read_call list_licenses(v1::tenants_client::TenantsClient<Transport>, v1::ListLicensesRequest) -> v1::ListLicensesReply;
-    leader_call set_partition(v1::tenants_client::TenantsClient<Transport>, v1::SetPartitionRequest) -> v1::SetPartitionReply;
-    read_call list_partitions(v1::tenants_client::TenantsClient<Transport>, v1::ListPartitionsRequest) -> v1::ListPartitionsReply;
-    leader_call remove_priority(v1::tenants_client::TenantsClient<Transport>, v1::RemovePriorityRequest) -> v1::RemovePriorityReply;
-    read_call list_priorities(v1::tenants_client::TenantsClient<Transport>, v1::ListPrioritiesRequest) -> v1::ListPrioritiesReply;
-    leader_call create_reservation(v1::reservations_client::ReservationsClient<Transport>, v1::CreateReservationRequest) -> v1::CreateReservationReply;
-    leader_call delete_reservation(v1::reservations_client::ReservationsClient<Transport>, v1::DeleteReservationRequest) -> v1::DeleteReservationReply;
-    read_call list_reservations(v1::reservations_client::ReservationsClient<Transport>, v1::ListReservationsRequest) -> v1::ListReservationsReply;
-    read_call get_usage(v1::reports_client::ReportsClient<Transport>, v1::GetUsageRequest) -> v1::UsageReport;
-    leader_call get_idle(v1::reports_client::ReportsClient<Transport>, v1::GetIdleRequest) -> v1::IdleReport;
-    read_call get_service(v1::reports_client::ReportsClient<Transport>, v1::GetServiceRequest) -> v1::ServiceReport;
-    leader_call mark_state(v1::audit_client::AuditClient<Transport>, v1::MarkStateRequest) -> v1::MarkStateReply;
-    read_call save_snapshot(v1::audit_client::AuditClient<Transport>, v1::SaveSnapshotRequest) -> tonic::Streaming<v1::SnapshotPart>;
-    read_call list_records(v1::audit_client::AuditClient<Transport>, v1::ListRecordsRequest) -> v1::ListRecordsReply;
-    leader_call register(v1::agents_client::AgentsClient<Transport>, v1::RegisterRequest) -> v1::RegisterReply;
-    leader_call report(v1::agents_client::AgentsClient<Transport>, v1::ReportRequest) -> v1::ReportReply;
-    leader_call report_health(v1::agents_client::AgentsClient<Transport>, v1::ReportHealthRequest) -> v1::ReportHealthReply;
-    read_call list_people(v1::people_client::PeopleClient<Transport>, v1::ListPeopleRequest) -> v1::ListPeopleReply;
-    leader_call set_person(v1::people_client::PeopleClient<Transport>, v1::SetPersonRequest) -> v1::SetPersonReply;
-    read_call list_tokens(v1::people_client::PeopleClient<Transport>, v1::ListTokensRequest) -> v1::ListTokensReply;
-    leader_call create_token(v1::people_client::PeopleClient<Transport>, v1::CreateTokenRequest) -> v1::CreateTokenReply;
-    leader_call revoke_token(v1::people_client::PeopleClient<Transport>, v1::RevokeTokenRequest) -> v1::RevokeTokenReply;
-    leader_call invite(v1::invitations_client::InvitationsClient<Transport>, v1::InviteRequest) -> v1::InviteReply;
-    leader_call accept(v1::invitations_client::InvitationsClient<Transport>, v1::AcceptRequest) -> v1::AcceptReply;
-    leader_call accept_login(v1::invitations_client::InvitationsClient<Transport>, v1::AcceptLoginRequest) -> v1::AcceptLoginReply;
-    read_call renew(v1::invitations_client::InvitationsClient<Transport>, v1::RenewRequest) -> v1::RenewReply;
-    leader_call fetch_bodies(v1::agents_client::AgentsClient<Transport>, v1::FetchBodiesRequest) -> v1::FetchBodiesReply;
-    leader_call seek(v1::agents_client::AgentsClient<Transport>, v1::SeekRequest) -> v1::SeekReply;
-    leader_call list_clusters(v1::clusters_client::ClustersClient<Transport>, v1::ListClustersRequest) -> v1::ListClustersReply;
-    leader_call set_cluster(v1::clusters_client::ClustersClient<Transport>, v1::SetClusterRequest) -> v1::ClusterReply;
-    leader_call invite_cluster(v1::clusters_client::ClustersClient<Transport>, v1::InviteClusterRequest) -> v1::InviteClusterReply;
-    leader_call join_cluster(v1::clusters_client::ClustersClient<Transport>, v1::JoinClusterRequest) -> v1::ClusterReply;
-    leader_call leave_cluster(v1::clusters_client::ClustersClient<Transport>, v1::LeaveClusterRequest) -> v1::LeaveClusterReply;
-    leader_call host_cluster(v1::clusters_client::ClustersClient<Transport>, v1::HostClusterRequest) -> v1::ClusterReply;
-    leader_call write_off_cluster(v1::clusters_client::ClustersClient<Transport>, v1::WriteOffClusterRequest) -> v1::WriteOffClusterReply;
-    read_call find_guest(v1::clusters_client::ClustersClient<Transport>, v1::FindGuestRequest) -> v1::FindGuestReply;
-    leader_call ask_elsewhere(v1::clusters_client::ClustersClient<Transport>, v1::AskElsewhereRequest) -> v1::AskElsewhereReply;
-    leader_call list_jobs_elsewhere(v1::clusters_client::ClustersClient<Transport>, v1::ListJobsElsewhereRequest) -> v1::ListJobsReply;
-    leader_call meet(v1::partners_client::PartnersClient<Transport>, v1::MeetRequest) -> v1::ClusterSummary;
-    leader_call tell(v1::partners_client::PartnersClient<Transport>, v1::TellRequest) -> v1::ClusterSummary;
-    leader_call depart(v1::partners_client::PartnersClient<Transport>, v1::DepartRequest) -> v1::DepartReply;
-    leader_call settle(v1::partners_client::PartnersClient<Transport>, v1::SettleRequest) -> v1::Statement;
-    read_call read_guest_log(v1::partners_client::PartnersClient<Transport>, v1::ReadGuestLogRequest) -> tonic::Streaming<v1::LogChunk>;
-    read_call fetch_guest_files(v1::partners_client::PartnersClient<Transport>, v1::FetchGuestFilesRequest) -> tonic::Streaming<v1::FilePiece>;
-    read_call estimate(v1::partners_client::PartnersClient<Transport>, v1::EstimateRequest) -> v1::StartElsewhere;
-    read_call glance(v1::partners_client::PartnersClient<Transport>, v1::GlanceRequest) -> v1::ListJobsReply;
-}
 
 /// A fresh request id: 16 bytes of a UUIDv7.
 pub fn request_id() -> Bytes {

@@ -4,7 +4,9 @@
 use std::marker::PhantomData;
 
 use prost::Message;
-use tonic::codec::BufferSettings;
+use prost::bytes::{Buf, BufMut, Bytes};
+use tonic::Status;
+use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
 const BUFFER: usize = 1 << 10;
@@ -26,10 +28,67 @@ impl<Sent: Message + 'static, Heard: Message + Default + 'static> tonic::codec::
     type Decoder = ProstDecoder<Heard>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(BufferSettings::new(BUFFER, AT_ONCE))
+        ProstEncoder::new(buffers())
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(BufferSettings::new(BUFFER, AT_ONCE))
+        decoder()
+    }
+}
+
+fn buffers() -> BufferSettings {
+    BufferSettings::new(BUFFER, AT_ONCE)
+}
+
+pub fn decoder<M>() -> ProstDecoder<M> {
+    ProstDecoder::new(buffers())
+}
+
+/// Sends requests that are already encoded, and reads responses with the given decoder.
+pub struct PreEncoded<D>(pub D);
+
+impl<D: Decoder<Item: Send, Error = Status> + Clone + Send + 'static> tonic::codec::Codec for PreEncoded<D> {
+    type Encode = Bytes;
+    type Decode = D::Item;
+    type Encoder = Raw;
+    type Decoder = D;
+
+    fn encoder(&mut self) -> Raw {
+        Raw
+    }
+
+    fn decoder(&mut self) -> D {
+        self.0.clone()
+    }
+}
+
+/// Passes a message's bytes through.
+#[derive(Clone)]
+pub struct Raw;
+
+impl Encoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        into.put(message);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+}
+
+impl Decoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
     }
 }

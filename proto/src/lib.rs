@@ -25,7 +25,6 @@ pub mod rpc;
 mod secret;
 mod sought;
 pub mod trace;
-pub mod unary;
 pub mod wire;
 
 /// Messages and services, as generated.

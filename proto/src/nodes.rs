@@ -3,8 +3,9 @@
 
 use std::borrow::Borrow;
 
-use crate::client::{Client, MAX_MESSAGE};
+use crate::client::{Client, Target};
 use crate::error::Error;
+use crate::rpc::methods;
 use crate::v1;
 
 /// Machines per page: the largest take some kilobytes each.
@@ -29,14 +30,6 @@ impl Client {
     }
 
     async fn page_of_nodes(&self, request: &v1::ListNodesRequest) -> Result<v1::ListNodesReply, Error> {
-        self.read_call(|transport| {
-            let request = request.clone();
-            Box::pin(async move {
-                let mut cluster =
-                    v1::cluster_client::ClusterClient::new(transport).max_decoding_message_size(MAX_MESSAGE);
-                cluster.list_nodes(request).await
-            })
-        })
-        .await
+        self.unary(Target::AnyReplica, methods::ClusterListNodes, request).await
     }
 }

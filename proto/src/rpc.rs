@@ -1,7 +1,23 @@
 //! All calls, and the caller and proof that each requires. `build.rs` generates the list from the `.proto` files; a
 //! call without a rule does not compile.
 
+use std::marker::PhantomData;
+
 include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));
+
+/// An RPC with the request and response types of its `.proto` file.
+pub(crate) struct Method<Request, Response> {
+    pub rpc: Rpc,
+    types: PhantomData<fn(Request) -> Response>,
+}
+
+/// A constant for each RPC of `ares.v1`, named like its variant of `Rpc`.
+#[allow(dead_code, non_upper_case_globals)]
+pub(crate) mod methods {
+    use super::{Method, PhantomData, Rpc};
+
+    include!(concat!(env!("OUT_DIR"), "/methods.rs"));
+}
 
 /// The role that a call requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

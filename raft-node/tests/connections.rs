@@ -5,10 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use http_body::Frame;
-use http_body_util::StreamBody;
+use http_body_util::{BodyExt, StreamBody};
 use proto::wire::Channel;
-use proto::{Rpc, unary, v1};
+use proto::{Message, Rpc, v1};
 use tonic::body::Body;
+use tonic::codegen::http::Request;
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
@@ -22,18 +23,24 @@ async fn send(to: &Channel, says: &[(&'static str, &str)], pieces: &[Option<&[u8
     };
     let pieces: Vec<_> = pieces.iter().map(|piece| piece.map(Bytes::copy_from_slice)).collect();
     let body = Body::new(StreamBody::new(stream::iter(pieces).then(frame)));
-    let mut request = unary::request(Rpc::JobsSubmitJob, Bytes::new()).map(|_| body);
+    let mut request =
+        Request::post(Rpc::JobsSubmitJob.path()).header("content-type", "application/grpc").body(body).unwrap();
     for (name, value) in says {
         request.headers_mut().insert(*name, value.parse().expect("plain ASCII"));
     }
-    let answer = to.clone().oneshot(request).await.expect("it answers");
-    let reply = unary::answered::<v1::SubmitJobReply, _>(answer, 1 << 20).await;
-    reply.map(|reply| reply.into_inner().job_id).map_err(|status| status.code())
+    let (head, body) = to.clone().oneshot(request).await.map_err(|status| status.code())?.into_parts();
+    let body = body.collect().await.expect("a complete response");
+    match Status::from_header_map(body.trailers().unwrap_or(&head.headers)).expect("a status").code() {
+        Code::Ok => Ok(v1::SubmitJobReply::decode(&body.to_bytes()[5..]).expect("a reply").job_id),
+        code => Err(code),
+    }
 }
 
 fn submission(bytes: usize) -> Bytes {
     let body = v1::Body { argv: vec!["echo".to_owned(), "x".repeat(bytes)], ..Default::default() };
-    unary::framed(&v1::SubmitJobRequest::new(v1::JobSpec { body: Some(body), ..Default::default() }, "u"))
+    let message =
+        v1::SubmitJobRequest::new(v1::JobSpec { body: Some(body), ..Default::default() }, "u").encode_to_vec();
+    [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

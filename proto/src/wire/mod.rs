@@ -1,11 +1,92 @@
-//! A client's connections to replicas and agents.
+//! A client's connections to replicas and agents: tonic's channel, with our resolver, TLS and keep-alive settings.
 
-mod body;
-mod channel;
-mod socket;
+mod connector;
 #[cfg(test)]
 mod tests;
 
-pub use body::Received;
-pub use channel::Channel;
-pub use socket::encrypt;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::uri::InvalidUri;
+use tonic::codegen::http::{Request, Response, Uri};
+use tonic::transport::{self, Endpoint};
+use tower::{Service, ServiceExt, service_fn};
+use trust::{Role, Tls};
+
+pub use connector::encrypt;
+
+/// A silent connection is pinged after this time, and closed if the ping takes as long again.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The body of a response.
+pub type Received = Body;
+
+/// Connects on first use, and reconnects after a failure. Clones share the connection.
+#[derive(Clone)]
+pub struct Channel(Arc<Shared>);
+
+struct Shared {
+    endpoint: Endpoint,
+    connect_timeout: Duration,
+    tls: Option<(Tls, Role)>,
+    channel: Mutex<Option<transport::Channel>>,
+}
+
+impl Shared {
+    /// tonic's channel needs a task on a runtime. A client may be created outside a runtime, or outlive one, so the first call
+    /// creates that channel, and a later one replaces it if its task is gone.
+    fn channel(&self) -> transport::Channel {
+        let mut current = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(mut channel) = current.clone()
+            && !matches!(channel.ready().now_or_never(), Some(Err(_)))
+        {
+            return channel;
+        }
+        let (timeout, tls) = (self.connect_timeout, self.tls.clone());
+        let connector = service_fn(move |uri| connector::connect(uri, timeout, tls.clone()));
+        current.insert(self.endpoint.connect_with_connector_lazy(connector)).clone()
+    }
+}
+
+impl Channel {
+    /// `addr` is `host:port`. With `tls`, the peer must have the given role.
+    pub fn lazy(addr: &str, connect_timeout: Duration, tls: Option<(Tls, Role)>) -> Result<Self, InvalidUri> {
+        Self::with_keep_alive(addr, connect_timeout, KEEP_ALIVE_INTERVAL, tls)
+    }
+
+    fn with_keep_alive(
+        addr: &str,
+        connect_timeout: Duration,
+        interval: Duration,
+        tls: Option<(Tls, Role)>,
+    ) -> Result<Self, InvalidUri> {
+        let authority = addr.split('/').next().unwrap_or(addr);
+        let endpoint = Endpoint::from(format!("http://{authority}").parse::<Uri>()?)
+            .keep_alive_while_idle(true)
+            .http2_keep_alive_interval(interval)
+            .keep_alive_timeout(interval);
+        Ok(Self(Arc::new(Shared { endpoint, connect_timeout, tls, channel: Mutex::default() })))
+    }
+}
+
+impl Service<Request<Body>> for Channel {
+    type Response = Response<Received>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Response<Received>, Status>>;
+
+    /// Always ready: each call waits for the connection itself.
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let shared = self.0.clone();
+        async move { shared.channel().oneshot(request).await.map_err(|error| Status::from_error(Box::new(error))) }
+            .boxed()
+    }
+}

@@ -12,7 +12,7 @@ use h2::{Reason, RecvStream};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::bytes::Bytes;
-use tokio::io::{AsyncWrite, ReadBuf};
+use tokio::io::{AsyncReadExt, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::{mpsc, oneshot};
 use tonic::body::Body;
@@ -20,9 +20,10 @@ use tonic::codegen::http::{Request, Response};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
-use super::socket::Socket;
+use super::connector::{Socket, connect};
 use super::*;
-use crate::client::never_connected;
+use crate::client::{classify, never_connected};
+use crate::retry::Event;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
@@ -66,13 +67,20 @@ impl Served {
 }
 
 async fn echo((request, mut answer): Call) {
-    let bytes = Received(request.into_body()).collect().await.unwrap().to_bytes();
-    answer.send_response(Response::new(()), false).unwrap().send_data(bytes, true).unwrap();
+    let (mut body, mut bytes) = (request.into_body(), Vec::new());
+    while let Some(chunk) = body.data().await.transpose().unwrap() {
+        body.flow_control().release_capacity(chunk.len()).unwrap();
+        bytes.extend_from_slice(&chunk);
+    }
+    answer.send_response(Response::new(()), false).unwrap().send_data(bytes.into(), true).unwrap();
 }
 
 async fn pair(keep_alive: Duration) -> (Channel, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    (Channel::probing(&listener.local_addr().unwrap().to_string(), PATIENCE, keep_alive, None).unwrap(), listener)
+    (
+        Channel::with_keep_alive(&listener.local_addr().unwrap().to_string(), PATIENCE, keep_alive, None).unwrap(),
+        listener,
+    )
 }
 
 fn saying(text: &str) -> Body {
@@ -161,7 +169,7 @@ async fn a_server_that_answers_no_ping_is_given_up() {
     let (channel, listener) = pair(Duration::from_secs(1)).await;
     let call = ask(&channel, saying("anyone?"));
     let _silent = listener.accept().await.unwrap();
-    assert_eq!(call.await.unwrap().unwrap_err().message(), "the connection broke: no answer to a ping");
+    assert_eq!(classify(&call.await.unwrap().unwrap_err().into()), Some(Event::Lost));
     reached(&channel, &listener).await;
 }
 
@@ -233,15 +241,26 @@ async fn a_connection_of_tls_that_just_ends_is_told_in_plain_words() {
             Poll::Ready(Err(io::Error::new(io::ErrorKind::UnexpectedEof, "no close_notify")))
         }
     }
-    let (mut sender, connection) = h2::client::handshake(tokio::io::join(Cut, tokio::io::sink())).await.unwrap();
-    let (answer, _) = sender.send_request(Request::get("http://a/").body(()).unwrap(), true).unwrap();
-    let _ = connection.await;
-    assert_eq!(body::broken(answer.await.unwrap_err()).message(), "the other end closed the connection");
+    let mut socket = Socket(Box::new(tokio::io::join(Cut, tokio::io::sink())));
+    assert_eq!(socket.read_u8().await.unwrap_err().to_string(), "the other end closed the connection");
 }
 
 #[tokio::test]
 async fn a_socket_takes_one_buffer_at_a_time() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
-    assert!(!Socket::open(to, PATIENCE, None).await.unwrap().is_write_vectored());
+    assert!(!connect(to, PATIENCE, None).await.unwrap().inner().is_write_vectored());
+}
+
+/// A blocking wrapper around the client may create a runtime for each call.
+#[test]
+fn a_channel_is_created_outside_a_runtime_and_outlives_one() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let channel = Channel::lazy(&listener.local_addr().unwrap().to_string(), PATIENCE, None).unwrap();
+    for _ in 0..2 {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            reached(&channel, &TcpListener::from_std(listener.try_clone().unwrap()).unwrap()).await;
+        });
+    }
 }

@@ -24,8 +24,6 @@ use crate::people;
 
 /// How long a connection to the leader may take.
 const CONNECTS: Duration = Duration::from_secs(5);
-/// Headers about a connection of HTTP/1, which HTTP/2 forbids.
-const OF_ONE_HOP: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "transfer-encoding", "upgrade"];
 
 /// A call that never reached the leader changed nothing there, so the client may try again.
 fn refusal(status: Status) -> Status {
@@ -105,12 +103,11 @@ where
             // Without this header the leader would take the call for this replica's own.
             request.headers_mut().insert(PROVEN, people::passed_on(met.as_ref()));
         }
-        for name in OF_ONE_HOP {
-            request.headers_mut().remove(name);
-        }
-        let told = |answer: Result<Response<_>, Status>| {
-            Ok(answer.map_or_else(|status| refusal(status).into_http(), |answer| answer.map(Body::new)))
-        };
-        Either::Right(leader.call(request).map(told).boxed())
+        Either::Right(
+            leader
+                .call(request)
+                .map(|response| Ok(response.unwrap_or_else(|status| refusal(status).into_http())))
+                .boxed(),
+        )
     }
 }

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::TryStreamExt;
 use proto::etcdserverpb::auth_server::AuthServer;
 use proto::etcdserverpb::cluster_server;
 use proto::etcdserverpb::kv_server::KvServer;
@@ -17,6 +18,7 @@ use proto::v1::audit_server::AuditServer;
 use proto::v1::cluster_server::ClusterServer;
 use proto::v1::clusters_server::ClustersServer;
 use proto::v1::invitations_server::InvitationsServer;
+use proto::v1::jobs_server::JobsServer;
 use proto::v1::keyspace_server::KeyspaceServer;
 use proto::v1::locks_server::LocksServer;
 use proto::v1::metrics_server::MetricsServer;
@@ -29,25 +31,28 @@ use proto::v1::tenants_server::TenantsServer;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tonic::service::Routes;
+use tonic::transport::Server;
 use tower::ServiceBuilder;
 use web::{Host, Http};
 
+use super::Api;
 use super::etcd::with_bearer;
 use super::refusals::Counted;
 use super::relay::Relay;
-use super::routes::Services;
-use super::{Api, connections};
+use super::together::Accepted;
 use crate::auth::AuthLayer;
 use crate::callers;
 
 /// Largest request, in bytes; a job's body may take 256 KiB of it.
-pub(super) const MAX_REQUEST: usize = 4 << 20;
+const MAX_REQUEST: usize = 4 << 20;
+/// A silent connection is pinged after this time, and closed if the ping takes as long again.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A running server.
 pub struct Served {
     pub addr: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
-    task: tokio::task::JoinHandle<()>,
+    task: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
 }
 
 impl Served {
@@ -66,7 +71,7 @@ impl Served {
 pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
-    let incoming = callers::incoming(listener, callers::Port::Api, api.replica.tls());
+    let incoming = callers::incoming(listener, callers::Port::Api, api.replica.tls()).map_ok(Accepted::new);
     let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().tell_partners());
     let loans = api.clone().deal_with_partners();
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
@@ -80,7 +85,8 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .map_response(move |answer| roll.name_in(answer))
         .layer_fn(|inner| Counted::new(inner, shared.clone()))
         .layer(auth);
-    let others = Routes::default()
+    let routes = Routes::default()
+        .add_service(JobsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(OverviewsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(KeyspaceServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(LocksServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
@@ -104,8 +110,11 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .add_service(AuthServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(AgentsServer::new(api).max_decoding_message_size(MAX_REQUEST))
         .prepare();
-    let services = layers.service(Services { api: shared.clone(), others });
-    let task = tokio::spawn(connections::serve(incoming, services, async {
+    let server = Server::builder()
+        .accept_http1(true)
+        .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEP_ALIVE_INTERVAL));
+    let task = tokio::spawn(server.serve_with_incoming_shutdown(layers.service(routes), incoming, async {
         tokio::select! {
             _ = stopped => {}
             () = trend => {}

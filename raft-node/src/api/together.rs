@@ -7,6 +7,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::transport::server::Connected;
 
 /// A connection accepted from a client or an agent.
 pub(super) struct Accepted<S> {
@@ -18,6 +19,14 @@ pub(super) struct Accepted<S> {
 impl<S> Accepted<S> {
     pub(super) fn new(stream: S) -> Self {
         Self { stream, waited: false }
+    }
+}
+
+impl<S: Connected> Connected for Accepted<S> {
+    type ConnectInfo = S::ConnectInfo;
+
+    fn connect_info(&self) -> S::ConnectInfo {
+        self.stream.connect_info()
     }
 }
 

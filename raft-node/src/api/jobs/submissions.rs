@@ -26,7 +26,7 @@ impl Api {
         Ok(command(id, user, spec::submit(*request.job.unwrap_or_default(), self.replica.level())?))
     }
 
-    pub(in crate::api) async fn submit_one(
+    pub(super) async fn submit_one(
         &self,
         person: Option<&Person>,
         request: v1::SubmitJobRequest,
