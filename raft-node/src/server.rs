@@ -7,6 +7,7 @@ mod options;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use proto::{Secret, names};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -55,7 +56,13 @@ pub struct Running {
 }
 
 /// Starts the replica and its API. Returns once calls are answered, which may be before there is a leader.
-pub async fn start(mut options: Options) -> Result<Running, ServerError> {
+///
+/// The crate's entry points return boxed futures: the body of an `async fn` is compiled in each crate that awaits it.
+pub fn start(options: Options) -> BoxFuture<'static, Result<Running, ServerError>> {
+    Box::pin(start_services(options))
+}
+
+async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let last = last_addresses(&options.dir)?.or_else(|| noted_addresses(&options.dir));
     renewal::settle(&options.dir).map_err(|error| ServerError::file(&options.dir, &error))?;
     let (api_last, peer_last) = last.as_ref().map(Addresses::both).unzip();
@@ -151,38 +158,42 @@ impl Running {
 
     /// Serves until SIGTERM or Ctrl-C, then stops in order; a second signal stops it at once. Returns an error if the
     /// replica can't go on.
-    pub async fn until_signal(self) -> Result<Ended, ServerError> {
-        let mut terminate = signal(SignalKind::terminate()).map_err(|error| signal_error(&error))?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| signal_error(&error))?;
-        let (mut failed, mut has_keys) = (self.replica.failed(), self.replica.must_start_again());
-        let (ended, failure) = tokio::select! {
-            _ = terminate.recv() => (Ended::Stopped, None),
-            _ = interrupt.recv() => (Ended::Stopped, None),
-            reason = failed.wait_for(Option::is_some) => (Ended::Stopped, reason.ok().and_then(|reason| reason.clone())),
-            _ = has_keys.wait_for(|has_keys| *has_keys) => (Ended::ForKeys, None),
-        };
-        tracing::info!("stopping: leadership is handed over, calls are drained");
-        let is_asked = tokio::select! {
-            () = self.stop() => false,
-            _ = terminate.recv() => true,
-            _ = interrupt.recv() => true,
-        };
-        if is_asked {
-            tracing::warn!("stopping at once");
-        }
-        let ended = if is_asked { Ended::Stopped } else { ended };
-        failure.map_or(Ok(ended), |reason| Err(ServerError::Failed(reason)))
+    pub fn until_signal(self) -> BoxFuture<'static, Result<Ended, ServerError>> {
+        Box::pin(async move {
+            let mut terminate = signal(SignalKind::terminate()).map_err(|error| signal_error(&error))?;
+            let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| signal_error(&error))?;
+            let (mut failed, mut has_keys) = (self.replica.failed(), self.replica.must_start_again());
+            let (ended, failure) = tokio::select! {
+                _ = terminate.recv() => (Ended::Stopped, None),
+                _ = interrupt.recv() => (Ended::Stopped, None),
+                reason = failed.wait_for(Option::is_some) => (Ended::Stopped, reason.ok().and_then(|reason| reason.clone())),
+                _ = has_keys.wait_for(|has_keys| *has_keys) => (Ended::ForKeys, None),
+            };
+            tracing::info!("stopping: leadership is handed over, calls are drained");
+            let is_asked = tokio::select! {
+                () = self.stop() => false,
+                _ = terminate.recv() => true,
+                _ = interrupt.recv() => true,
+            };
+            if is_asked {
+                tracing::warn!("stopping at once");
+            }
+            let ended = if is_asked { Ended::Stopped } else { ended };
+            failure.map_or(Ok(ended), |reason| Err(ServerError::Failed(reason)))
+        })
     }
 
     /// Hands leadership over, lets calls end, and writes the image.
-    pub async fn stop(mut self) {
-        if let Err(error) = self.replica.transfer(None).await {
-            tracing::debug!(%error, "no leadership was handed over");
-        }
-        self.served.stop(DRAIN).await;
-        self.replica.shutdown().await;
-        self.leader.abort();
-        self.tasks.shutdown().await;
+    pub fn stop(mut self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            if let Err(error) = self.replica.transfer(None).await {
+                tracing::debug!(%error, "no leadership was handed over");
+            }
+            self.served.stop(DRAIN).await;
+            self.replica.shutdown().await;
+            self.leader.abort();
+            self.tasks.shutdown().await;
+        })
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use proto::{Secret, names, v1};
 use tokio::runtime::Handle;
 use trust::Tls;
@@ -27,24 +28,26 @@ const JOIN_RETRY: Duration = Duration::from_millis(500);
 impl Replica {
     /// Recovers the replica from its directory, serves the other replicas, and takes part in the group. Does not wait
     /// for a leader: see [`Replica::recovered`].
-    pub async fn start(options: Options) -> Result<Self, StartError> {
-        let (mode, token) = (options.mode.clone(), options.join_token.clone());
-        let (given, listener) = prepare(options).await?;
-        let guard = RuntimeGuard::start().map_err(|err| internal("start Raft's runtime")(err.to_string()))?;
-        let assembled = guard.handle().spawn(assemble(given, listener, Handle::current()));
-        let (mut inner, rest) = assembled.await.map_err(|err| internal("start the replica")(err.to_string()))??;
-        let (image_writer, stop_server, home) = (rest.image_writer, rest.stop_server, rest.home);
-        inner.parts = Mutex::new(Some(Parts { image_writer, stop_server, runtime: guard.keep(), home }));
-        let replica = Self { inner: Arc::new(inner) };
-        match mode {
-            Mode::Bootstrap => {
-                replica.begin_at_newest_level().await;
-                replica.name_founder().await;
+    pub fn start(options: Options) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(async move {
+            let (mode, token) = (options.mode.clone(), options.join_token.clone());
+            let (given, listener) = prepare(options).await?;
+            let guard = RuntimeGuard::start().map_err(|err| internal("start Raft's runtime")(err.to_string()))?;
+            let assembled = guard.handle().spawn(assemble(given, listener, Handle::current()));
+            let (mut inner, rest) = assembled.await.map_err(|err| internal("start the replica")(err.to_string()))??;
+            let (image_writer, stop_server, home) = (rest.image_writer, rest.stop_server, rest.home);
+            inner.parts = Mutex::new(Some(Parts { image_writer, stop_server, runtime: guard.keep(), home }));
+            let replica = Self { inner: Arc::new(inner) };
+            match mode {
+                Mode::Bootstrap => {
+                    replica.begin_at_newest_level().await;
+                    replica.name_founder().await;
+                }
+                Mode::Join { addr } => replica.enter(addr, token).await?,
+                Mode::Resume => {}
             }
-            Mode::Join { addr } => replica.enter(addr, token).await?,
-            Mode::Resume => {}
-        }
-        Ok(replica)
+            Ok(replica)
+        })
     }
 
     /// Joins the group behind `addr`. A member only tells the group its addresses.

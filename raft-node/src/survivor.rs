@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use proto::{Patience, Secret, v1};
 use statemachine::storage::snapshot;
 use trust::Tls;
@@ -55,50 +56,52 @@ pub struct Survived {
 
 /// Makes `new` the directory of a group of one, with everything that the stopped replica in `dir` has. That replica
 /// can't run again; its files stay. `opens`: a secure cluster goes on as an open one, without its CA's key.
-pub async fn recover(dir: &Path, new: &Path, opens: bool) -> Result<Survived, SurvivorError> {
-    if !dir.is_dir() {
-        return Err(IdentityError::NoReplica(dir.to_owned()).into());
-    }
-    let home = Home::lock(dir)?;
-    let identity = home.identity()?.ok_or_else(|| IdentityError::NoReplica(dir.to_owned()))?;
-    let mut members = peers::noted(&home);
-    let noted = members.remove(&identity.replica);
-    let peer = server::last_peer(dir).map_err(BackupError::from)?.or(noted);
-    let peer = peer.ok_or_else(|| SurvivorError::NoAddress(dir.to_owned()))?;
-    let others: Vec<(u64, Peer)> = members.into_iter().collect();
-    let tls = keys::kept(dir)?.map(|keys| keys.tls);
-    none_runs(identity, &others, tls).await?;
-    check_new(new)?;
-
-    let options = Options::new(dir.to_owned(), &peer.peer_addr, &peer.api_addr, Mode::Resume);
-    let Whole { shared, unsure, lost_log } = recovery::recover_all(&options, &home, identity).await?;
-    let state = shared.state();
-    let (last_index, last_wall_ms) = (state.meta.applied.index, state.meta.wall_ms);
-    // Inside the new directory: a service's user can't write beside it.
-    let copies = new.join("copy.unfinished");
-    let (its, from, to, at) = (copies.clone(), dir.to_owned(), new.to_owned(), peer.clone());
-    let written = blocking(move || {
-        let io = |source| SurvivorError::Io { what: its.display().to_string(), source };
-        let image = shared.image().ok_or_else(|| io(std::io::Error::other("the image is closed")))?;
-        fs::create_dir_all(&its).map_err(io)?;
-        backup::close_to_others(&its)?;
-        let copy = snapshot::write(&its, state, &image).map_err(BackupError::from)?;
-        let wanted = Restore { backup: copy.dir(), dir: &to, peer: at, generation: None, opens };
-        let restored = Restored { keeps_token: true, ..backup::restore(&wanted)? };
-        server::inherit(&from, &to).map_err(BackupError::from)?;
-        if !opens {
-            keys::inherit(&from, &to).map_err(io)?;
+pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, Result<Survived, SurvivorError>> {
+    Box::pin(async move {
+        if !dir.is_dir() {
+            return Err(IdentityError::NoReplica(dir.to_owned()).into());
         }
-        Ok::<_, SurvivorError>(restored)
-    });
-    let restored = written.await.map_err(|error| SurvivorError::Io {
-        what: "the new group's directory".to_owned(),
-        source: std::io::Error::other(error),
-    });
-    let _ = fs::remove_dir_all(&copies);
-    let restored = restored??;
-    acquaintance::note_replaced(&home, new)?;
-    Ok(Survived { restored, peer, last_index, last_wall_ms, unsure, lost_log, others })
+        let home = Home::lock(dir)?;
+        let identity = home.identity()?.ok_or_else(|| IdentityError::NoReplica(dir.to_owned()))?;
+        let mut members = peers::noted(&home);
+        let noted = members.remove(&identity.replica);
+        let peer = server::last_peer(dir).map_err(BackupError::from)?.or(noted);
+        let peer = peer.ok_or_else(|| SurvivorError::NoAddress(dir.to_owned()))?;
+        let others: Vec<(u64, Peer)> = members.into_iter().collect();
+        let tls = keys::kept(dir)?.map(|keys| keys.tls);
+        none_runs(identity, &others, tls).await?;
+        check_new(new)?;
+
+        let options = Options::new(dir.to_owned(), &peer.peer_addr, &peer.api_addr, Mode::Resume);
+        let Whole { shared, unsure, lost_log } = recovery::recover_all(&options, &home, identity).await?;
+        let state = shared.state();
+        let (last_index, last_wall_ms) = (state.meta.applied.index, state.meta.wall_ms);
+        // Inside the new directory: a service's user can't write beside it.
+        let copies = new.join("copy.unfinished");
+        let (its, from, to, at) = (copies.clone(), dir.to_owned(), new.to_owned(), peer.clone());
+        let written = blocking(move || {
+            let io = |source| SurvivorError::Io { what: its.display().to_string(), source };
+            let image = shared.image().ok_or_else(|| io(std::io::Error::other("the image is closed")))?;
+            fs::create_dir_all(&its).map_err(io)?;
+            backup::close_to_others(&its)?;
+            let copy = snapshot::write(&its, state, &image).map_err(BackupError::from)?;
+            let wanted = Restore { backup: copy.dir(), dir: &to, peer: at, generation: None, opens };
+            let restored = Restored { keeps_token: true, ..backup::restore(&wanted)? };
+            server::inherit(&from, &to).map_err(BackupError::from)?;
+            if !opens {
+                keys::inherit(&from, &to).map_err(io)?;
+            }
+            Ok::<_, SurvivorError>(restored)
+        });
+        let restored = written.await.map_err(|error| SurvivorError::Io {
+            what: "the new group's directory".to_owned(),
+            source: std::io::Error::other(error),
+        });
+        let _ = fs::remove_dir_all(&copies);
+        let restored = restored??;
+        acquaintance::note_replaced(&home, new)?;
+        Ok(Survived { restored, peer, last_index, last_wall_ms, unsure, lost_log, others })
+    })
 }
 
 /// Refuses if another member of the old group runs: two groups of one cluster would both give work to its machines.

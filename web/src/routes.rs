@@ -1,5 +1,6 @@
 //! Finds the route of a request, and answers it.
 
+use futures::future::BoxFuture;
 use serde_json::Value;
 use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
@@ -118,10 +119,12 @@ struct Found {
     path: Vec<(String, String)>,
 }
 
-pub(crate) async fn respond(inside: Inside, common: Common, request: Request<Body>) -> Response<Body> {
-    let is_head = request.method() == Method::HEAD;
-    let answer = answered(inside, common, request).await.unwrap_or_else(Problem::into_response);
-    if is_head { answer.map(|_| Body::empty()) } else { answer }
+pub(crate) fn respond(inside: Inside, common: Common, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+    Box::pin(async move {
+        let is_head = request.method() == Method::HEAD;
+        let answer = answered(inside, common, request).await.unwrap_or_else(Problem::into_response);
+        if is_head { answer.map(|_| Body::empty()) } else { answer }
+    })
 }
 
 async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Result<Response<Body>, Problem> {

@@ -6,6 +6,7 @@ pub mod gate;
 pub mod level;
 pub mod login;
 mod replicas;
+mod runtime;
 pub mod strangers;
 pub mod times;
 
@@ -22,6 +23,8 @@ use crate::exit::{FAILURE, Failure};
 use crate::global::Global;
 use crate::service::Service;
 use crate::settings::{self, Key, Settings};
+
+pub use runtime::runtime;
 
 /// The address to ask if none is named.
 pub const DEFAULT_SERVER: &str = "127.0.0.1:7401";
@@ -212,11 +215,6 @@ pub async fn answer_of<T>(
         Ok(Err(status)) => Err(proto::Failure::from(status).into()),
         Err(_) => Err(proto::Error::Unreachable(format!("{address} did not answer"))),
     }
-}
-
-/// The runtime of a client command: one thread is enough.
-pub fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
-    Ok(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
 }
 
 /// The user name that the cluster shows for this client's jobs.

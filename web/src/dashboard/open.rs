@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use futures::stream;
 use maud::html;
 use proto::client::Transport;
@@ -88,22 +89,24 @@ impl Window {
     }
 
     /// Ends only with an error.
-    pub async fn serve(self, listener: TcpListener) -> io::Result<()> {
-        let window = Arc::new(self);
-        let common = Common::new(window.clone());
-        let incoming = stream::unfold(listener, |listener| async {
-            let accepted = async {
-                let (stream, _) = listener.accept().await?;
-                let account = accounts::behind(&stream).await;
-                io::Result::Ok(Accepted::plain(stream).opened_by(account))
-            };
-            Some((accepted.await, listener))
-        });
-        let pages = service_fn(move |request| {
-            let (window, common) = (window.clone(), common.clone());
-            async move { Ok::<_, Infallible>(window.respond(common, request).await) }
-        });
-        Server::builder().accept_http1(true).serve_with_incoming(pages, incoming).await.map_err(io::Error::other)
+    pub fn serve(self, listener: TcpListener) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async move {
+            let window = Arc::new(self);
+            let common = Common::new(window.clone());
+            let incoming = stream::unfold(listener, |listener| async {
+                let accepted = async {
+                    let (stream, _) = listener.accept().await?;
+                    let account = accounts::behind(&stream).await;
+                    io::Result::Ok(Accepted::plain(stream).opened_by(account))
+                };
+                Some((accepted.await, listener))
+            });
+            let pages = service_fn(move |request| {
+                let (window, common) = (window.clone(), common.clone());
+                async move { Ok::<_, Infallible>(window.respond(common, request).await) }
+            });
+            Server::builder().accept_http1(true).serve_with_incoming(pages, incoming).await.map_err(io::Error::other)
+        })
     }
 
     async fn respond(self: Arc<Self>, common: Common, request: Request<Body>) -> Response<Body> {
