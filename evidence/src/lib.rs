@@ -5,6 +5,8 @@
 //! A history is JSON lines: first a [`Header`], then the changes of the keyspace in order, as
 //! `ares watch / --prefix -o jsonl` prints them. Without a header it counts as an excerpt whose beginning is unknown.
 
+#![forbid(unsafe_code)]
+
 mod model;
 mod read;
 

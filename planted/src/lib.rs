@@ -2,6 +2,8 @@
 //! line at its real place in the code, `if planted(Bug::X)`, and is chosen at run time. Without the feature `on`,
 //! `planted` is a constant `false`; a release build can't have the feature.
 
+#![forbid(unsafe_code)]
+
 #[cfg(all(feature = "on", not(debug_assertions)))]
 compile_error!("planted bugs are for builds with debug assertions: no release build may hold one");
 

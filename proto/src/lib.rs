@@ -1,6 +1,8 @@
 //! The wire protocol of Ares: messages and services generated from `ares/v1/*.proto`, their JSON, the frozen list of
 //! error reasons, and the typed client; and the part of etcd's protocol that replicas speak. It knows no domain type.
 
+#![forbid(unsafe_code)]
+
 pub mod abroad;
 pub mod client;
 mod codec;

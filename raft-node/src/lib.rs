@@ -6,6 +6,9 @@
 //! - `api` serves clients and agents. `server` runs a replica as a process, `start` makes one by its `options`,
 //!   `assemble` and `recovery` build it from its directory, and `replica` is the handle that the other modules use.
 
+// A test of full disks enters a mount namespace.
+#![cfg_attr(not(test), forbid(unsafe_code))]
+
 #![cfg_attr(feature = "simulated", allow(dead_code, reason = "the threads are the simulator's"))]
 
 #[cfg(all(feature = "simulated", not(debug_assertions)))]

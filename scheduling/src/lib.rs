@@ -3,6 +3,8 @@
 //! Functions over an immutable view of the state. No clock, no IO, no randomness; floats only while a bandwidth table
 //! is built. What is allowed at all (`fit`) is decided once, in `statemachine`, and imported here.
 
+#![forbid(unsafe_code)]
+
 pub mod abroad;
 mod allowance;
 pub mod bandwidth;

@@ -6,6 +6,8 @@
 //!
 //! Only `storage` does I/O. Time and randomness come with each entry, never from the replica itself.
 
+#![deny(unsafe_code)]
+
 pub mod account;
 pub mod apply;
 pub mod array;
@@ -43,6 +45,7 @@ pub mod ring;
 pub mod runs;
 pub mod selector;
 pub mod settings;
+#[allow(unsafe_code)]
 mod sharing;
 pub mod sight;
 mod spans;

@@ -2,6 +2,8 @@
 //! policy, and gives the figures. `saturation` fills a cluster until nothing fits. `slurm` compares what a Slurm site did
 //! with what a cluster would have done. Text in, figures out: the caller has the files and the clock.
 
+#![forbid(unsafe_code)]
+
 pub mod course;
 pub mod dice;
 mod floor;

@@ -4,6 +4,8 @@
 //! well. Those of replicas name their hosts too, for programs that can't be told of a role. Dates don't count, since a wrong clock must not stop a cluster. Each side shows the CA's certificate behind its
 //! own, so programs need to know only the [`Ca`]'s fingerprint.
 
+#![forbid(unsafe_code)]
+
 mod access;
 pub mod accounts;
 mod authority;

@@ -4,6 +4,8 @@
 //! calls that it makes, and what they mean is decided in one place. The document in `openapi/` says what may be asked and
 //! what is answered: requests are checked against it.
 
+#![forbid(unsafe_code)]
+
 mod advice;
 mod answer;
 mod asked;
