@@ -35,7 +35,9 @@ fn load_whose_jobs_end(cluster: &Cluster) {
     assert!(acknowledged > Some(4) && cancelled >= acknowledged.map(|all| all - 4), "{report}");
 
     let namesake = cluster.submit(&["--hold", "--name", "bench"], "true");
-    cluster.ares(&["bench", "submit", "--clients", "2", "--jobs", "6"]).ok().says(&["ares bench clean"]);
+    let ran = cluster.ares(&["bench", "submit", "--clients", "2", "--jobs", "6"]).ok().says(&["ares bench clean"]);
+    assert_eq!(ran.err.contains("this client and the cluster are unoptimised"), cfg!(debug_assertions), "{ran:?}");
+    assert_eq!(cluster.json(&["version"])["debug_build"], cfg!(debug_assertions));
     let with_a_dead_one = format!("127.0.0.1:1,{}", cluster.servers[0]);
     let ran =
         cluster.ares(&["bench", "submit", "--servers", &with_a_dead_one, "--clients", "2", "--jobs", "6"]).code(6);

@@ -8,7 +8,6 @@
 
 // A test of full disks enters a mount namespace.
 #![cfg_attr(not(test), forbid(unsafe_code))]
-
 #![cfg_attr(feature = "simulated", allow(dead_code, reason = "the threads are the simulator's"))]
 
 #[cfg(all(feature = "simulated", not(debug_assertions)))]

@@ -85,6 +85,18 @@ pub fn run(args: Args, global: Global) -> Outcome {
     }
 }
 
+async fn warn_if_unoptimised(client: &Client) -> Result<(), Failure> {
+    let replica = client.staying().status(v1::StatusRequest {}).await?;
+    let subject = match (cfg!(debug_assertions), replica.debug_build) {
+        (false, false) => return Ok(()),
+        (true, false) => "this client is an unoptimised build",
+        (false, true) => "the cluster runs an unoptimised build",
+        (true, true) => "this client and the cluster are unoptimised builds",
+    };
+    eprintln!("WARNING: {subject}, so the results are not representative. Use cargo build --release.");
+    Ok(())
+}
+
 /// The parameters of the load.
 struct Demand {
     clients: usize,
@@ -237,6 +249,7 @@ async fn submit_load(global: &Global, servers: &[String], demand: &Demand) -> Re
         // Connects, and finds the leader.
         client.validate(v1::ValidateRequest { name: "bench".to_owned(), token: 0 }).await?;
     }
+    warn_if_unoptimised(&connections[0]).await?;
     let mut workers = JoinSet::new();
     let cpu_before = cpu_time();
     let began = Instant::now();
@@ -414,6 +427,7 @@ fn start(global: &Global, jobs: usize) -> Outcome {
     let named = servers(global)?;
     let latency_us = runtime()?.block_on(async {
         let client = fresh_client(global, &named)?;
+        warn_if_unoptimised(&client).await?;
         let watch = v1::WatchRequest { key: "/state/".to_owned(), prefix: true, ..Default::default() };
         let mut states = client.watch(watch).await?;
         let mut latency_us = histogram();

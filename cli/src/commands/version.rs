@@ -24,9 +24,12 @@ pub fn run(args: Args, global: Global) -> Outcome {
         false => None,
     };
     match (global.output, theirs) {
-        (Format::Json | Format::Jsonl, theirs) => {
-            output::json(&json!({ "client": ours, "replica": theirs, "known_level": raft_node::level::KNOWN }))
-        }
+        (Format::Json | Format::Jsonl, theirs) => output::json(&json!({
+            "client": ours,
+            "replica": theirs,
+            "known_level": raft_node::level::KNOWN,
+            "debug_build": cfg!(debug_assertions),
+        })),
         (_, None) => println!("ares {ours}"),
         (_, Some(theirs)) => println!("ares {ours}, replica {theirs}"),
     }

@@ -30,6 +30,7 @@ impl v1::cluster_server::Cluster for Api {
         let metrics = self.replica.metrics();
         let (leader_id, leader) = metrics.leader.unwrap_or_default();
         Ok(Response::new(v1::StatusReply {
+            debug_build: cfg!(debug_assertions),
             replica_id: self.replica.id(),
             cluster_id: self.replica.cluster().to_string(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
