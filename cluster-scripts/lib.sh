@@ -74,22 +74,33 @@ load_env() {
   source "$DIR/env"
 }
 
-release_binary() { printf '%s/release/ares' "${CARGO_TARGET_DIR:-$REPO/target}"; }
+# The release binary if there is one, else the unoptimised one that `cargo test` builds too.
+default_binary() {
+  local target=${CARGO_TARGET_DIR:-$REPO/target}
+  if [[ -x $target/release/ares ]]; then printf '%s/release/ares' "$target"; else printf '%s/debug/ares' "$target"; fi
+}
 
 # Sets ARES, the binary; builds it when there is none.
 use_binary() {
-  ARES=${ARES_BIN:-$(release_binary)}
+  ARES=${ARES_BIN:-$(default_binary)}
   if [[ -z ${ARES_BIN:-} && ! -x $ARES ]]; then
-    build_release
+    build_binary
   fi
   [[ -x $ARES && ! -d $ARES ]] || die "$ARES is no program (ARES_BIN names the ares binary to use)"
   ARES=$(realpath -- "$ARES")
 }
 
-build_release() {
+# Builds or updates the default binary.
+build_binary() {
   command -v cargo >/dev/null || die "cargo is not there, and ARES_BIN names no ares binary: install Rust from https://rustup.rs"
-  say "Building the release binary: at the first time up to half an hour on two cores."
-  (cd -- "$REPO" && cargo build --release --package cli) >&2 || die "the build failed"
+  local profile=dev
+  if [[ $(default_binary) == */release/ares ]]; then
+    profile=release
+    say "Updating the release binary."
+  else
+    say "Building ares without optimisation; the first build takes a few minutes. For real workloads, use cargo build --release."
+  fi
+  (cd -- "$REPO" && cargo build --profile "$profile" --package cli) >&2 || die "the build failed"
 }
 
 # ------------------------------------------------------------------------------------------------------------- processes
