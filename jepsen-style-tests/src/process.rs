@@ -28,9 +28,15 @@ fn build() -> PathBuf {
     let is_below = |dir: &Path| dir.ends_with("deps") || dir.ends_with("examples");
     let profile = me.ancestors().skip(1).find(|dir| !is_below(dir)).expect("it lies in a directory");
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    // Cargo sets these for a test. ring's build script watches them, so they would rebuild it and all that depends on it.
+    for (name, _) in std::env::vars_os() {
+        if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
+            cargo.env_remove(name);
+        }
+    }
     // Both packages, as in `run`: with the features of libraries that the tests were built with.
     cargo
-        .args(["build", "--quiet", "--package", "cli", "--package", "jepsen-style-tests", "--bin", "ares"])
+        .args(["build", "--package", "cli", "--package", "jepsen-style-tests", "--bin", "ares"])
         .current_dir(env!("CARGO_MANIFEST_DIR"));
     cargo.arg("--target-dir").arg(profile.parent().expect("a target directory"));
     if profile.ends_with("release") {
