@@ -5,7 +5,6 @@ use std::net::TcpListener;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::Stdio;
 
-use nix::sys::signal::{SIGHUP, SigHandler};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::cluster::{Cluster, ares};
@@ -24,8 +23,6 @@ fn a_submission_that_is_interrupted_says_that_there_is_a_job() {
     for (before, (program, args, signal)) in commands.into_iter().enumerate() {
         let (_reader, full) = full_pipe();
         let mut command = cluster.command(args);
-        // SAFETY: between fork and exec it makes one system call. The tests may run under nohup.
-        unsafe { command.pre_exec(|| Ok(nix::sys::signal::signal(SIGHUP, SigHandler::SigDfl).map(drop)?)) };
         let command = command.arg0(program).stdout(full).stderr(Stdio::piped()).spawn().expect("ares starts");
         cluster.until("its job", |cluster| cluster.ares(&["queue", "-o", "name"]).ok().out.lines().count() > before);
         kill_process(Pid::from_child(&command), signal).expect("it waits for its reader");

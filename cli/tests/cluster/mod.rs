@@ -8,8 +8,10 @@ use std::io::Read;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::Once;
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::{SIGHUP, SIGINT, SIGQUIT, SigHandler, signal};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -21,6 +23,7 @@ pub const USER: &str = "tester";
 
 /// The binary, with no setting from outside.
 pub fn ares(args: &[&str]) -> Command {
+    restore_default_signals();
     let mut command = Command::new(env!("CARGO_BIN_EXE_ares"));
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("ARES_") {
@@ -33,6 +36,23 @@ pub fn ares(args: &[&str]) -> Command {
     command.env("USER", USER).args(args).stdin(Stdio::null());
     command.env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR")).env("XDG_CONFIG_HOME", "/var/empty");
     command
+}
+
+/// Under `nohup cargo test &` these signals are ignored, and children would inherit that. With a handler that does nothing
+/// this process still survives them, and `exec` restores the default action.
+fn restore_default_signals() {
+    extern "C" fn do_nothing(_: i32) {}
+    static ONCE: Once = Once::new();
+    ONCE.call_once(|| {
+        for number in [SIGHUP, SIGINT, SIGQUIT] {
+            // SAFETY: neither the empty handler nor the default action touches this program's state.
+            unsafe {
+                if matches!(signal(number, SigHandler::Handler(do_nothing)), Ok(SigHandler::SigDfl)) {
+                    signal(number, SigHandler::SigDfl).expect("a valid signal");
+                }
+            }
+        }
+    });
 }
 
 /// The account of the tests themselves: in a secure cluster a job runs as its user, so it must be there.
