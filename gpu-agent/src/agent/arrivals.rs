@@ -13,8 +13,6 @@ use super::core::Event;
 use super::part::Rank;
 use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
 use super::spawn::{Fault, Started};
-use super::staying::Line;
-use crate::clock::boot_ms;
 use crate::shim::control::{Control, Phase};
 use crate::shim::record::{self, Containment, Outcome};
 
@@ -44,26 +42,16 @@ impl Arrivals {
             let rank = |(local, child): (u32, Result<Started, Fault>)| {
                 child.map_or_else(failure, |child| arrivals.await_shim(attempt, local, child))
             };
-            arrivals.tell(attempt, (0..).zip(children).map(rank).collect());
+            let ranks = (0..).zip(children).map(rank).collect();
+            let _ = arrivals.events.send(Event::Launched { token: attempt.token, port: attempt.port, ranks });
         });
-    }
-
-    pub fn tell(&self, Ordered { token, port, .. }: Ordered, ranks: Vec<Rank>) {
-        let _ = self.events.send(Event::Launched { token, port, ranks });
     }
 
     fn await_shim(&self, Ordered { token, first_rank, .. }: Ordered, local: u32, child: Started) -> Rank {
         let dir = self.attempts.rank_dir(token, first_rank + local);
         let contained = self.containment.of_rank(token, first_rank + local);
-        let began_at = match &child {
-            Started::Brief(line) => Some(boot_ms().saturating_sub(line.age().as_millis() as u64)),
-            _ => None,
-        };
-        let (ended, line) = child.wait();
-        let rank = attach(&self.shims, (token, local), &dir, &contained, line);
-        if let (Some(at), Rank::Started) = (began_at, &rank) {
-            let _ = self.events.send(Event::Began { token, at });
-        }
+        let ended = child.wait();
+        let rank = attach(&self.shims, (token, local), &dir, &contained);
         if rank != Rank::Vanished {
             return rank;
         }
@@ -72,22 +60,17 @@ impl Arrivals {
         while self.shims.sweep(token, &contained, &dir).is_err() {
             std::thread::sleep(sweep_pause(began));
         }
-        let may_have_run = match began_at {
-            Some(_) => !matches!(dir.join(record::PID).try_exists(), Ok(false)),
-            None => Control::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() == Phase::Started),
-        };
+        let may_have_run =
+            Control::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() == Phase::Started);
         if may_have_run { Rank::Vanished } else { failure(Fault { node: true, why: format!("the shim ended{ended}") }) }
     }
 }
 
 /// Repeats until the shim's state is known: until then its rank may run.
-fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment, mut line: Option<Line>) -> Rank {
-    if let Some(Ok(outcome)) = line.as_ref().map(Line::hear) {
-        return Rank::Ended(outcome);
-    }
+fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment) -> Rank {
     let began = Instant::now();
     loop {
-        match shims.attach(key, dir, containment.clone(), &mut line) {
+        match shims.attach(key, dir, containment.clone()) {
             Ok(rank) => return rank,
             // On a busy machine it may still be on its way.
             Err(_) if began.elapsed() < LOOK_AGAIN * 5 => std::thread::sleep(sweep_pause(began)),

@@ -244,7 +244,7 @@ fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
         let containment = kept.containment.of_rank(token, rank);
         let state = if kept.boot == site.boot {
             await_shim(&dir);
-            site.shims.attach((token, local), &dir, containment.clone(), &mut None)?
+            site.shims.attach((token, local), &dir, containment.clone())?
         } else {
             ended(&dir)?.unwrap_or(Rank::Vanished).undated()
         };
@@ -263,8 +263,8 @@ fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
     Ok(Some(part))
 }
 
-/// Waits for the shim's `pid` file and control page: the lock is held from before the shim's process is made, and they may follow a
-/// little later.
+/// Waits for the shim's `pid` file and control page. The lock is held before the shim exists, and a shim of release 0.2.0 may create the
+/// page 100 ms after its task has started.
 fn await_shim(dir: &Path) {
     let began = Instant::now();
     let has = |name| dir.join(name).metadata().is_ok_and(|file| file.len() > 0);

@@ -158,6 +158,7 @@ impl Attempts {
         }
         let lock = create(record::LOCK)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive)?;
+        record::reserve(&made)?;
         let dir = self.rank_dir(token, rank);
         fs::rename(made, &dir)?;
         Ok((dir, lock))
@@ -334,6 +335,7 @@ mod tests {
     use nix::unistd::{getegid, geteuid};
 
     use super::*;
+    use crate::shim::control::Control;
 
     #[test]
     fn no_file_that_is_written_in_place_equals_that_of_another_rank() {
@@ -343,7 +345,7 @@ mod tests {
         let mut contents = Vec::new();
         for rank in 0..2 {
             let (dir, _lock) = attempts.make_rank(1, rank, None).unwrap();
-            record::furnish(&dir, 7, true).unwrap();
+            Control::create(&dir.join(record::CONTROL), 7, true).unwrap();
             contents.extend(fs::read_dir(dir).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap()));
         }
         contents.retain(|bytes| !bytes.is_empty());
@@ -390,7 +392,7 @@ mod tests {
         assert_eq!(fs::metadata(&pass).unwrap().permissions().mode() & 0o777, 0o400);
         assert!(fs::read_to_string(pass).unwrap() == "ares-p-1\n" && !attempts.may_run(1));
         let (dir, _lock) = attempts.make_rank(1, 0, Some(&owner)).unwrap();
-        record::furnish(&dir, 0, false).unwrap();
+        Control::create(&dir.join(record::CONTROL), 0, false).unwrap();
         replace(&dir.join(record::GO), b"A=b", false).unwrap();
         let files: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap()).collect();
         assert!(files.len() >= 5, "{files:?}");

@@ -67,13 +67,6 @@ impl Disk {
     }
 }
 
-/// An attempt whose end the leader has acknowledged.
-pub struct Settled {
-    pub token: u64,
-    /// Known of one that this agent has begun: it counts as ended now. Otherwise its records are read.
-    pub job_id: Option<u64>,
-}
-
 pub struct Caretaker {
     pub dir: PathBuf,
     pub boot: String,
@@ -156,13 +149,17 @@ impl Caretaker {
     }
 
     /// Runs until the launcher, which reports ended attempts, is gone.
-    pub fn run(mut self, ended: Receiver<Vec<Settled>>) {
+    pub fn run(mut self, ended: Receiver<Vec<u64>>) {
         let every = EVERY.min(self.keep).max(Duration::from_millis(50));
         let mut looked: Option<Instant> = None;
         loop {
             let wait = looked.map_or(Duration::ZERO, |at| every.saturating_sub(at.elapsed()));
             match ended.recv_timeout(wait) {
-                Ok(attempts) => attempts.iter().for_each(|attempt| self.learn(attempt)),
+                Ok(tokens) => {
+                    for token in tokens {
+                        self.learn(token);
+                    }
+                }
                 Err(RecvTimeoutError::Timeout) => {
                     self.look();
                     looked = Some(Instant::now());
@@ -173,10 +170,8 @@ impl Caretaker {
     }
 
     /// Registers an ended attempt for removal. An attempt that was never started has no directory.
-    fn learn(&mut self, &Settled { token, job_id }: &Settled) {
-        match job_id
-            .map_or_else(|| self.attempts.old(token), |job_id| Ok(Old { job_id, ended_ms: wall_ms(), bytes: None }))
-        {
+    fn learn(&mut self, token: u64) {
+        match self.attempts.old(token) {
             Ok(old) => {
                 self.old.insert(token, old);
             }
@@ -203,7 +198,9 @@ impl Caretaker {
         if self.files.refuses().is_some() {
             return;
         }
-        journals::tidy(&self.attempts, |token| self.old.contains_key(&token));
+        if let Err(error) = journals::remove_settled(&self.attempts, |token| self.old.contains_key(&token)) {
+            tracing::debug!(%error, "the exit journals of release 0.2.0 were not removed");
+        }
         if steady_ms >= keep_ms.min(DAY_MS)
             && let Some(running) = self.running()
         {

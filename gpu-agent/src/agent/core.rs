@@ -309,11 +309,6 @@ impl Core {
                     part.contain(container);
                 }
             }
-            Event::Began { token, at } => {
-                if let Some(part) = self.parts.get_mut(&token) {
-                    part.date_start(at);
-                }
-            }
             Event::Launched { token, port, ranks } => {
                 if let Some(part) = self.parts.get_mut(&token) {
                     part.port = port;

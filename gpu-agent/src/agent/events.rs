@@ -73,11 +73,6 @@ pub enum Event {
         token: u64,
         container: Container,
     },
-    /// A task that was expected to be brief runs since then, in ms of CLOCK_BOOTTIME. The result of its launch follows.
-    Began {
-        token: u64,
-        at: u64,
-    },
     /// The result of a launch: one state per rank, and the port chosen for MASTER_PORT (0 = none).
     Launched {
         token: u64,

@@ -16,7 +16,7 @@ use rustix::net::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::shim::forker::FORKER;
+use crate::shim::forker::{FORKER, REQUEST, Request};
 
 /// How long it has to become ready, and to take a request while many wait.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -53,8 +53,11 @@ impl Forker {
         &self.shim
     }
 
-    /// `packet`: of a request. False = no process has got it. May block.
-    pub fn ask(&self, packet: &[u8], files: &[BorrowedFd<'_>]) -> bool {
+    /// False = no process has got the request. May block.
+    pub fn ask(&self, request: &Request, files: &[BorrowedFd<'_>]) -> bool {
+        let Some(packet) = request.packet().ok().filter(|packet| packet.len() <= REQUEST) else {
+            return false;
+        };
         let mut state = self.lock();
         state.ending.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         // The second time for one that was killed.
@@ -64,7 +67,7 @@ impl Forker {
                 let started = started.inspect_err(|error| tracing::debug!(%error, "no forker: each shim starts anew"));
                 (state.failed, state.running) = (started.is_err().then(Instant::now), started.ok());
             }
-            match state.running.as_ref().map(|running| send(&running.socket, packet, files)) {
+            match state.running.as_ref().map(|running| send(&running.socket, &packet, files)) {
                 Some(Ok(())) => return true,
                 Some(Err(Errno::PIPE | Errno::CONNRESET)) => {
                     tracing::warn!("the process that starts shims (--forker) was killed: a new one takes its place");
@@ -117,7 +120,7 @@ impl State {
     }
 }
 
-pub(super) fn send(socket: &OwnedFd, packet: &[u8], files: &[BorrowedFd<'_>]) -> rustix::io::Result<()> {
+fn send(socket: &OwnedFd, packet: &[u8], files: &[BorrowedFd<'_>]) -> rustix::io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(3))];
     let mut with = SendAncillaryBuffer::new(&mut space);
     if !with.push(SendAncillaryMessage::ScmRights(files)) {

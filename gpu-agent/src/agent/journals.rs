@@ -1,39 +1,45 @@
-//! The agent's part in the [journals of ends](crate::shim::journal): it restores exit records from them, and removes them.
+//! Replays and removes the exit journals of release 0.2.0. This release writes none.
+//!
+//! For a short array task, a 0.2.0 shim syncs a line `CRC32 JSON` in `attempts/ends/TOKEN` instead of the exit record. Such a shim may
+//! outlive an upgrade, and holds a shared lock on its journal. If it can't lock the journal or finds it deleted, it syncs the record.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use rustix::fs::{FlockOperation, flock};
+use rustix::fs::{FlockOperation, flock, syncfs};
+use serde::Deserialize;
 
 use super::attempts::{Attempts, is_held};
 use super::core::FINISHED_KEPT;
 use super::fence::Content;
-use crate::shim::journal::{self, End};
 use crate::shim::record::{self, Ended, Outcome, Pid, is_gone};
 
-/// How long a journal stays at least: twice as long as Linux keeps the records unwritten.
-const STAYS: Duration = Duration::from_secs(60);
-/// Ends of a journal whose control groups are looked for.
-const LAST: usize = 256;
+const DIR: &str = "ends";
 
-/// Writes the exit records that a power cut has taken: those that the leader lacks, and those that registrations repeat.
+#[derive(Debug, PartialEq, Deserialize)]
+struct Entry {
+    token: u64,
+    rank: u32,
+    ended: Ended,
+}
+
+/// Rewrites exit records lost in a power cut: those that the leader lacks, and those that a registration repeats.
 pub fn restore(attempts: &Attempts, fence: &Content) -> io::Result<()> {
-    let mut ends = Vec::new();
-    for path in all(attempts)? {
-        ends.extend(ends_in(&path)?);
+    let mut entries = Vec::new();
+    for path in list(attempts)? {
+        entries.extend(parse(&fs::read(path)?));
     }
-    ends.sort_unstable_by_key(|end| std::cmp::Reverse(end.token));
-    for (newer, End { token, rank, mut ended }) in ends.into_iter().enumerate() {
+    entries.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.token));
+    for (newer, Entry { token, rank, mut ended }) in entries.into_iter().enumerate() {
         let dir = attempts.rank_dir(token, rank);
         let is_wanted = fence.live.contains_key(&token) || newer < FINISHED_KEPT && attempts.kept(token).is_ok();
         if !is_wanted || matches!(Ended::read(&dir), Ok(Some(_))) || is_held(&dir) {
             continue;
         }
         if let Outcome::Exited { at, .. } = &mut ended.outcome {
-            // It is by the clock of another boot.
+            // The timestamp is from another boot.
             *at = 0;
         }
         DirBuilder::new().recursive(true).mode(0o711).create(&dir)?;
@@ -42,88 +48,136 @@ pub fn restore(attempts: &Attempts, fence: &Content) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the journals that are not needed any more. `is_settled`: whether the leader has the end of this attempt.
-pub fn tidy(attempts: &Attempts, is_settled: impl Fn(u64) -> bool) {
-    let is_over = |end: &End| is_settled(end.token) || attempts.dir(end.token).try_exists().is_ok_and(|exists| !exists);
-    for path in all(attempts).unwrap_or_default().into_iter().filter(|path| is_old(path).unwrap_or(false)) {
-        let Some(ends) = ends_in(&path).ok().filter(|ends| ends.iter().all(is_over)) else { continue };
-        // A shim's last task has not been followed by many.
-        ends.iter().rev().take(LAST).for_each(|end| remove_groups(&attempts.rank_dir(end.token, end.rank)));
-        let _ = fs::remove_file(path);
+/// Removes each journal that no shim has open and whose exits the leader has all acknowledged (`is_settled`, by token).
+pub fn remove_settled(attempts: &Attempts, is_settled: impl Fn(u64) -> bool) -> io::Result<()> {
+    let is_obsolete =
+        |entry: &Entry| is_settled(entry.token) || matches!(attempts.dir(entry.token).try_exists(), Ok(false));
+    for path in list(attempts)? {
+        // Locked until it is deleted, so that no shim appends after the read.
+        let journal = File::open(&path)?;
+        if flock(&journal, FlockOperation::NonBlockingLockExclusive).is_err() {
+            continue;
+        }
+        let entries = parse(&fs::read(&path)?);
+        if !entries.iter().all(is_obsolete) {
+            continue;
+        }
+        if !entries.is_empty() {
+            // The exit records may exist only in the page cache.
+            syncfs(&journal)?;
+        }
+        entries.iter().for_each(|entry| remove_cgroups(&attempts.rank_dir(entry.token, entry.rank)));
+        fs::remove_file(path)?;
     }
+    // Fails while a journal remains.
+    let _ = fs::remove_dir(attempts.root().join(DIR));
+    Ok(())
 }
 
-/// A shim that is killed between two tasks leaves their control groups.
-fn remove_groups(rank_dir: &Path) {
+/// A 0.2.0 shim that was killed between two tasks has left their cgroups behind.
+fn remove_cgroups(rank_dir: &Path) {
     if Pid::read(rank_dir).is_ok_and(|shim| !shim.is_alive()) {
         record::groups(rank_dir).iter().for_each(|group| drop(fs::remove_dir(group)));
     }
 }
 
-/// Whether no shim writes it, or has done so lately.
-fn is_old(path: &Path) -> io::Result<bool> {
-    let file = File::open(path)?;
-    let age = file.metadata()?.modified()?.elapsed().unwrap_or_else(|ahead| ahead.duration());
-    Ok(age >= STAYS && flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok())
-}
-
-/// With the files of their marks, in which no end is found.
-fn all(attempts: &Attempts) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(attempts.root().join(journal::DIR)) {
+/// Includes the `TOKEN.synced` files, which are only hints to shims and parse as empty journals.
+fn list(attempts: &Attempts) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(attempts.root().join(DIR)) {
         Err(error) if is_gone(&error) => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
     }
 }
 
-fn ends_in(path: &Path) -> io::Result<Vec<End>> {
-    Ok(journal::read(&fs::read(path)?).collect())
+/// Skips torn and corrupt lines.
+fn parse(bytes: &[u8]) -> Vec<Entry> {
+    let entry = |line| {
+        let (sum, json) = str::from_utf8(line).ok()?.split_once(' ')?;
+        (u32::from_str_radix(sum, 16) == Ok(crc32fast::hash(json.as_bytes())))
+            .then(|| serde_json::from_str(json).ok())?
+    };
+    bytes.split(|byte| matches!(byte, b'\n' | 0)).filter_map(entry).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
+    use std::time::{Duration, Instant};
+
+    use proptest::prelude::*;
 
     use super::*;
-    use crate::shim::journal::Journal;
-    use crate::shim::journal::tests::end;
+    use crate::agent::fence::Live;
+    use crate::shim::record::{Cause, Exit, Used};
 
-    #[test]
-    fn a_journal_stays_until_it_is_old_and_free_and_the_leader_has_its_ends() {
+    /// Written by release 0.2.0, for tokens 4, 5 and 7.
+    const JOURNAL: &[u8] = include_bytes!("../../tests/fixtures/exit-journal-0.2.0");
+
+    fn with_journal() -> (tempfile::TempDir, Attempts, PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
-        let mut journal = Journal::open(attempts.root(), 1).unwrap();
-        (1..=3).for_each(|token| journal.add(&end(token), false).unwrap());
-        // The output of the first one was removed.
-        (2..=3).for_each(|token| fs::create_dir_all(attempts.rank_dir(token, 0)).unwrap());
-        let (path, group) = (attempts.root().join(journal::DIR).join("1"), dir.path().join("group"));
-        fs::create_dir(&group).unwrap();
-        Pid { number: i32::MAX, start: 0 }.write(&attempts.rank_dir(3, 0), 0, std::slice::from_ref(&group)).unwrap();
-        let stays = |age: Duration, settled: &[u64]| {
-            File::open(&path).unwrap().set_modified(SystemTime::now() - age).unwrap();
-            tidy(&attempts, |token| settled.contains(&token));
-            path.exists()
-        };
-        assert!(stays(STAYS, &[2, 3]), "its shim has it");
-        drop(journal);
-        assert!(stays(Duration::ZERO, &[2, 3]) && stays(STAYS, &[3]) && group.exists());
-        // A fork of another test may hold the lock for a moment.
-        let is_gone = |_| {
-            std::thread::sleep(Duration::from_millis(10));
-            !stays(STAYS, &[2, 3])
-        };
-        assert!((0..500).any(is_gone) && !group.exists());
+        let path = attempts.root().join("ends/1");
+        fs::create_dir(path.parent().unwrap()).unwrap();
+        fs::write(&path, JOURNAL).unwrap();
+        fs::write(path.with_extension("synced"), [0xff; 32]).unwrap();
+        (dir, attempts, path)
     }
 
     #[test]
-    fn no_attempt_comes_back_whose_output_was_removed() {
-        let dir = tempfile::tempdir().unwrap();
-        let attempts = Attempts::open(dir.path()).unwrap();
-        let mut journal = Journal::open(attempts.root(), 1).unwrap();
-        (1..=2).for_each(|token| journal.add(&end(token), false).unwrap());
+    fn lost_and_empty_records_are_restored_but_removed_attempts_are_not() {
+        let (_dir, attempts, _) = with_journal();
         let mut fence = Content::default();
-        fence.add(2, crate::agent::fence::Live::of(&proto::v1::DesiredLease::default()));
+        for token in [5, 7] {
+            fence.add(token, Live::of(&proto::v1::DesiredLease::default()));
+        }
+        fs::create_dir_all(attempts.rank_dir(7, 0)).unwrap();
+        fs::write(attempts.rank_dir(7, 0).join(record::EXIT), "").unwrap();
         restore(&attempts, &fence).unwrap();
-        assert_eq!(attempts.tokens().unwrap(), [2]);
-        assert_eq!(Ended::read(&attempts.rank_dir(2, 0)).unwrap(), Some(end(2).ended));
+        assert_eq!(attempts.tokens().unwrap(), [5, 7]);
+        for (token, wall_ms) in [(5, 1_798_619_830_446), (7, 1_798_619_830_476)] {
+            let used = Used { peak_mib: 1, cpu_ms: 1, ..Used::default() };
+            let outcome = Outcome::Exited { exit: Exit::OK, cause: Cause::Own, at: 0, used };
+            assert_eq!(
+                Ended::read(&attempts.rank_dir(token, 0)).unwrap(),
+                Some(Ended { outcome, wall_ms, left: Vec::new() })
+            );
+        }
+    }
+
+    #[test]
+    fn a_journal_is_kept_until_it_is_unlocked_and_its_exits_are_acknowledged() {
+        let (dir, attempts, path) = with_journal();
+        for token in [5, 7] {
+            fs::create_dir_all(attempts.rank_dir(token, 0)).unwrap();
+        }
+        let cgroup = dir.path().join("cgroup");
+        fs::create_dir(&cgroup).unwrap();
+        Pid { number: i32::MAX, start: 0 }.write(&attempts.rank_dir(7, 0), std::slice::from_ref(&cgroup)).unwrap();
+        let is_kept = |settled: &[u64]| {
+            remove_settled(&attempts, |token| settled.contains(&token)).unwrap();
+            path.exists()
+        };
+        let shim = File::open(&path).unwrap();
+        flock(&shim, FlockOperation::LockShared).unwrap();
+        assert!(is_kept(&[5, 7]));
+        flock(&shim, FlockOperation::Unlock).unwrap();
+        assert!(is_kept(&[7]) && cgroup.exists());
+        // A fork in another test may inherit the last call's lock for a moment.
+        let began = Instant::now();
+        while is_kept(&[5, 7]) {
+            assert!(began.elapsed() < Duration::from_secs(60));
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(!cgroup.exists() && !path.parent().unwrap().exists());
+    }
+
+    #[test]
+    fn corruption_loses_only_the_lines_that_it_touches() {
+        let intact = parse(JOURNAL);
+        proptest!(|(at in 0..JOURNAL.len() - 40, damage in prop::collection::vec(any::<u8>(), 0..40))| {
+            let mut bytes = JOURNAL.to_vec();
+            bytes[at..][..damage.len()].copy_from_slice(&damage);
+            let found = parse(&bytes);
+            prop_assert!(!found.is_empty() && found.iter().all(|entry| intact.contains(entry)));
+        });
     }
 }

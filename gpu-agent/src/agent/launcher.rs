@@ -18,8 +18,6 @@ use super::access::Access;
 use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount};
 use super::arrivals::{Arrivals, Ordered, failure, in_background};
 use super::attempts::{Attempts, Kept};
-use super::briefs::Briefs;
-use super::caretaker::Settled;
 use super::containers::lock_in;
 use super::core::{Event, Launch};
 use super::cpus::Cpus;
@@ -33,12 +31,12 @@ use super::forker::Forker;
 use super::identity::{Joined, Membership};
 use super::input::Inputs;
 use super::ports::Ports;
-use super::spawn::{Fault, Makers, Prepared, Started, spawn};
-use super::staying::Staying;
+use super::spawn::{Fault, Prepared, spawn};
 use super::{Error, attached, program, unheard, unseen};
+use crate::shim::control::Control;
 use crate::shim::descriptors;
 use crate::shim::inside::DEVICES;
-use crate::shim::record::{Containment, Inside, Mount, Spec, User, Warning};
+use crate::shim::record::{self, Containment, Inside, Mount, Spec, User, Warning};
 use crate::shim::space::Space;
 
 /// How long no order comes before the fence file drops the attempts that are over. Until then a killed agent leaves them as if
@@ -97,7 +95,6 @@ pub struct Setup {
     /// The way to the attempts, which may be closed at any time.
     pub access: Access,
     pub forker: Forker,
-    pub staying: Staying,
     pub containment: Containment,
     /// The agent's directory for containers.
     pub containers: PathBuf,
@@ -123,7 +120,6 @@ pub struct Launcher {
     pub attempts: Attempts,
     pub inputs: Inputs,
     pub arrivals: Arrivals,
-    pub briefs: Briefs,
     pub cpus: Cpus,
     pub ports: Arc<Mutex<Ports>>,
     pub events: UnboundedSender<Event>,
@@ -131,7 +127,7 @@ pub struct Launcher {
     /// MASTER_PORT of each attempt that is not forgotten yet.
     pub ports_of: BTreeMap<u64, u32>,
     /// Reports attempts whose end the leader has acknowledged to the caretaker.
-    pub ended: mpsc::Sender<Vec<Settled>>,
+    pub ended: mpsc::Sender<Vec<u64>>,
     pub files: Files,
     pub membership: Membership,
     /// Reports an error for which the agent must exit.
@@ -149,14 +145,13 @@ impl Launcher {
                 Order::Launch { mut set, mut launches } => {
                     next = gather(&orders, &mut set, &mut launches);
                     self.launch(set, launches);
-                    self.briefs.leave();
                     self.prepare_fence();
                     self.free_former();
                 }
                 Order::Forget(tokens) => {
                     // This order first comes with the answer to a registration, which has told of the gaps.
                     is_behind |= std::mem::take(&mut self.fence.content.has_gaps) || !tokens.is_empty();
-                    self.forget(&tokens);
+                    self.forget(tokens);
                     if self.expected.is_empty() {
                         self.free_former();
                     }
@@ -297,9 +292,6 @@ impl Launcher {
             }
             return;
         }
-        if let Some((first, _)) = taken.first() {
-            self.briefs.begin(first.lease.token, taken.len());
-        }
         for (launch, user) in taken {
             if let Err(fault) = self.start(&launch, user.as_ref()) {
                 self.cpus.give_back(launch.lease.token);
@@ -361,13 +353,7 @@ impl Launcher {
         }
         self.ports_of.insert(token, port);
         let attempt = Ordered { token, port, first_rank: lease.first_rank };
-        let makers = Makers { forker: &self.setup.forker, staying: &self.setup.staying, files: &self.files };
-        self.briefs.look(!self.setup.staying.has_free(&launch.body.user));
-        let mut children = spawn(makers, &launch.body.user, orders, input, &lease.gpu_uuids);
-        match children.pop_if(|child| matches!(child, Ok(Started::Brief(_)))) {
-            Some(Ok(Started::Brief(line))) => self.briefs.add(attempt, line),
-            _ => self.arrivals.await_shims(attempt, children),
-        }
+        self.arrivals.await_shims(attempt, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
         Ok(())
     }
 
@@ -472,7 +458,9 @@ impl Launcher {
         };
         let owner = user.filter(|_| setup.accounts.are_apart());
         let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
-        Ok(Prepared { dir, lock, spec, page: (launch.deadline, launch.open), task: self.briefs.task(launch) })
+        Control::create(&dir.join(record::CONTROL), launch.deadline, launch.open)
+            .map_err(Fault::node("control page"))?;
+        Ok(Prepared { dir, lock, spec })
     }
 
     fn inside(&self, token: u64, root: &Root, body: &v1::JobBody) -> Inside {
@@ -498,13 +486,8 @@ impl Launcher {
 
     /// Drops settled attempts. The fence file is written with the next start, or soon; after a crash before that, their ends
     /// are only reported again.
-    fn forget(&mut self, tokens: &[u64]) {
-        let settled = |token: &u64| {
-            let live = self.fence.content.live.get(token).filter(|_| self.ports_of.contains_key(token));
-            Settled { token: *token, job_id: live.map(|live| live.job_id) }
-        };
-        let settled = tokens.iter().map(settled).collect();
-        for token in tokens {
+    fn forget(&mut self, tokens: Vec<u64>) {
+        for token in &tokens {
             self.fence.forget(*token);
             self.expected.remove(token);
             self.inputs.forget(*token);
@@ -512,7 +495,7 @@ impl Launcher {
             self.ports_of.remove(token);
             self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).free(*token);
         }
-        let _ = self.ended.send(settled);
+        let _ = self.ended.send(tokens);
     }
 }
 

@@ -90,8 +90,7 @@ impl Lookers {
         let (ours, theirs) = net::UnixStream::pair()?;
         let seconds = u32::try_from(patience.as_secs() + 1).unwrap_or(u32::MAX);
         let (asked, request) = (self.forker.clone(), Request::Look { question: question.clone(), seconds });
-        let ask = move || request.packet().is_some_and(|packet| asked.ask(&packet, &[theirs.as_fd()]));
-        if !tokio::task::spawn_blocking(ask).await? {
+        if !tokio::task::spawn_blocking(move || asked.ask(&request, &[theirs.as_fd()])).await? {
             return answer_of_new_process(self.forker.shim(), question).await;
         }
         ours.set_nonblocking(true)?;

@@ -41,7 +41,6 @@ use super::remarks::{self, Clock};
 use super::renewal::Renewal;
 use super::session::{Session, Told, Troubles, for_report, with_advice};
 use super::shims::Shims;
-use super::staying::Staying;
 use super::turnover::Turnover;
 use super::undying::Undying;
 use super::{Error, Left, Options, ages, rights};
@@ -206,7 +205,6 @@ struct Agent {
     accounts: Accounts,
     needs: Needs,
     forker: Forker,
-    staying: Staying,
     access: Access,
     unreached: Unreached,
     containers: Containers,
@@ -260,7 +258,6 @@ impl Agent {
                 if ranks.iter().any(|rank| matches!(rank, Rank::Ended(Outcome::LaunchFailed { node_fault: true, .. })))
                 {
                     self.namespaces.doubt();
-                    self.staying.renew();
                     let forker = self.forker.clone();
                     self.lane.handle.spawn_blocking(move || forker.renew());
                     self.containers.doubt(*token);

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
-use futures::future::OptionFuture;
 use rustix::process::{PidfdFlags, Signal, WaitId, WaitIdOptions, pidfd_open, pidfd_send_signal, waitid};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc::UnboundedSender;
@@ -18,7 +17,6 @@ use super::core::Event;
 use super::neighbours::attempt_of;
 use super::pages::Pages;
 use super::part::Rank;
-use super::staying::Line;
 use crate::clock::boot_ms;
 use crate::shim::contain::{self, Remains};
 use crate::shim::control::{Control, Phase, Stop};
@@ -51,8 +49,6 @@ struct Shim {
     pidfd: AsyncFd<OwnedFd>,
     dir: PathBuf,
     containment: Containment,
-    /// Of a shim that may stay. It gets no other rank before this is dropped, so no signal for this rank reaches the next.
-    line: Option<Line>,
 }
 
 /// What keeps a rank from its end.
@@ -86,8 +82,8 @@ impl Shims {
 
     /// Reads a rank's state from its directory, after its shim was started or when the agent restarts, and watches the
     /// shim if it is alive. An error = the state is not known yet, and the rank may be alive. Must be called within the
-    /// tokio runtime. `line` is taken if the shim is watched.
-    pub fn attach(&self, key: Key, dir: &Path, containment: Containment, line: &mut Option<Line>) -> io::Result<Rank> {
+    /// tokio runtime.
+    pub fn attach(&self, key: Key, dir: &Path, containment: Containment) -> io::Result<Rank> {
         let known = self.lock().get(&key).cloned();
         if let Some(known) = known {
             return Ok(if known.control.phase() == Phase::Started { Rank::Started } else { Rank::Waiting });
@@ -117,10 +113,6 @@ impl Shims {
             Err(error) => return Err(error.into()),
         };
         let control = Control::open(&dir.join(record::CONTROL))?;
-        if control.phase() == Phase::Ended {
-            // The process may have another rank by now.
-            return without_shim(dir);
-        }
         if is_hidden {
             tracing::warn!(
                 token = key.0,
@@ -131,7 +123,7 @@ impl Shims {
         let rank = if control.phase() == Phase::Started { Rank::Started } else { Rank::Waiting };
         // SAFETY: the pidfd stays open and unchanged for as long as it is registered, since it is never taken out.
         let pidfd = unsafe { AsyncFd::register(pidfd) }?;
-        let shim = Arc::new(Shim { control, pid, pidfd, dir: dir.to_owned(), containment, line: line.take() });
+        let shim = Arc::new(Shim { control, pid, pidfd, dir: dir.to_owned(), containment });
         self.lock().insert(key, shim.clone());
         if rank == Rank::Waiting && shim.control.is_open() {
             self.await_start(key, shim.clone());
@@ -141,10 +133,7 @@ impl Shims {
     }
 
     async fn watch(self, key: Key, shim: Arc<Shim>) {
-        let rank = tokio::select! {
-            Some(Some(outcome)) = OptionFuture::from(shim.line.as_ref().map(Line::outcome)) => Rank::Ended(outcome),
-            rank = self.end(key, &shim) => rank,
-        };
+        let rank = self.end(key, &shim).await;
         let told = Event::Rank { token: key.0, local: key.1, rank };
         if shim.control.held().is_none() {
             self.lock().remove(&key);

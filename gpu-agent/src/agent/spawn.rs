@@ -1,7 +1,6 @@
-//! Starts the shims of an attempt: by one that has stayed, by the agent's forker, or else as a new process of the program. Locks are passed on held, so
+//! Starts the shims of an attempt: by the agent's forker, or else as a new process of the program. Locks are passed on held, so
 //! that a rank's lock is never free between here and the end of its shim.
 
-use std::borrow::Cow;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -13,48 +12,18 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::files::Files;
 use super::forker::Forker;
 use super::neighbours;
-use super::staying::{Line, Staying};
-use crate::shim::brief::Task;
 use crate::shim::forker::Request;
 use crate::shim::order::wait_until_ready;
-use crate::shim::record::{self, Containment, Spec};
-use crate::shim::stay::may_stay;
+use crate::shim::record::{Containment, Spec};
 use crate::shim::together::TOGETHER;
-
-/// What it takes to start shims.
-#[derive(Clone, Copy)]
-pub struct Makers<'a> {
-    pub forker: &'a Forker,
-    pub staying: &'a Staying,
-    pub files: &'a Files,
-}
 
 /// A rank's directory, its held lock, and the order to its shim.
 pub struct Prepared {
     pub dir: PathBuf,
     pub lock: File,
     pub spec: Spec,
-    /// For the control page: the first deadline, and whether the barrier is open.
-    pub page: (u64, bool),
-    /// Of a task of an array that waits at no barrier.
-    pub task: Option<Task>,
-}
-
-impl Prepared {
-    fn furnish(self, files: &Files) -> Result<Self, Fault> {
-        let _under_way = files.begin("making an attempt's directory", &self.dir);
-        record::furnish(&self.dir, self.page.0, self.page.1).map_err(Fault::node("rank's directory"))?;
-        Ok(self)
-    }
-
-    /// `None` = it is too large.
-    fn packet(&self, gpus: &str, task: Option<Task>) -> Option<Vec<u8>> {
-        let spec = Box::new(Cow::Borrowed(&self.spec));
-        Request::Shim { dir: self.dir.clone(), gpus: gpus.to_owned(), spec, task }.packet()
-    }
 }
 
 /// Why an attempt was not started. `node`: the machine is at fault, not the job.
@@ -71,36 +40,32 @@ impl Fault {
 
 pub enum Started {
     /// The shim closes this pipe once it is ready.
-    Forked(OwnedFd, Forker, Option<Line>),
-    /// By the [short way](crate::shim::brief): the shim tells nothing of the start.
-    Brief(Line),
+    Forked(OwnedFd, Forker),
     /// The process that starts a rank's shim, or the shims of several ranks. It ends once they are ready.
     Run(Arc<Mutex<Child>>),
 }
 
 impl Started {
     /// Waits until the rank runs, waits at the barrier or has failed, or for a moment if it hangs. Returns the end of a sentence
-    /// for the case that the shim is gone, and the line of one that may stay.
-    pub fn wait(self) -> (String, Option<Line>) {
+    /// for the case that the shim is gone.
+    pub fn wait(self) -> String {
         match self {
-            Self::Forked(ready, forker, line) => {
+            Self::Forked(ready, forker) => {
                 // A forker that many wait for takes its time. Its lock tells whether a shim is on its way.
                 if !wait_until_ready(&ready) {
                     forker.wake();
                     wait_until_ready(&ready);
                 }
-                (" without a record".to_owned(), line)
+                " without a record".to_owned()
             }
-            Self::Brief(line) => (" without a record".to_owned(), Some(line)),
-            Self::Run(child) => (format!(": {:?}", child.lock().unwrap_or_else(PoisonError::into_inner).wait()), None),
+            Self::Run(child) => format!(": {:?}", child.lock().unwrap_or_else(PoisonError::into_inner).wait()),
         }
     }
 }
 
-/// Starts one shim for each rank. `input` is for the first rank; `user`: the owner of the job.
+/// Starts one shim for each rank. `input` is for the first rank.
 pub fn spawn(
-    makers: Makers<'_>,
-    user: &str,
+    forker: &Forker,
     orders: Vec<Result<Prepared, Fault>>,
     mut input: Option<OwnedFd>,
     gpus: &[String],
@@ -108,12 +73,11 @@ pub fn spawn(
     let gpus = neighbours::argument(gpus);
     let has_namespace = |order: &Prepared| matches!(order.spec.containment, Containment::PidNamespace { .. });
     if orders.len() > 1 && orders.iter().flatten().any(has_namespace) {
-        let orders = orders.into_iter().map(|order| order?.furnish(makers.files)).collect();
-        return together(command(makers.forker, input), orders, gpus);
+        return together(command(forker, input), orders, gpus);
     }
     let each = |order: Result<Prepared, Fault>| {
         let input = input.take();
-        alone(makers, user, order?, input, &gpus)
+        alone(forker, order?, input, &gpus)
     };
     orders.into_iter().map(each).collect()
 }
@@ -125,37 +89,15 @@ fn command(forker: &Forker, input: Option<OwnedFd>) -> Command {
     command
 }
 
-fn alone(
-    Makers { forker, staying, files }: Makers<'_>,
-    user: &str,
-    order: Prepared,
-    input: Option<OwnedFd>,
-    gpus: &str,
-) -> Result<Started, Fault> {
-    let (array, staying) = (order.task.map(|task| task.array), may_stay(&order.spec).then_some(staying));
-    let mut lines = std::iter::from_fn(|| staying?.take(user, array)).peekable();
-    if let Some(task) = order.task.filter(|task| task.may_be_brief(&order.spec)) {
-        while let Some(line) = lines.next_if(Line::follows_brief) {
-            if order.packet(gpus, Some(task)).is_some_and(|packet| line.order(&packet, &[order.lock.as_fd()])) {
-                return Ok(Started::Brief(line));
-            }
-        }
+fn alone(forker: &Forker, order: Prepared, input: Option<OwnedFd>, gpus: &str) -> Result<Started, Fault> {
+    let Prepared { dir, lock, spec } = order;
+    let (ready, told) =
+        pipe_with(PipeFlags::CLOEXEC).map_err(|errno| Fault::node("starting the shim")(errno.into()))?;
+    let request = Request::Shim { dir: dir.clone(), gpus: gpus.to_owned(), spec: Box::new(spec.clone()) };
+    let files: Vec<_> = [lock.as_fd(), told.as_fd()].into_iter().chain(input.as_ref().map(AsFd::as_fd)).collect();
+    if forker.ask(&request, &files) {
+        return Ok(Started::Forked(ready, forker.clone()));
     }
-    let order = order.furnish(files)?;
-    if let Some(packet) = order.packet(gpus, None) {
-        let (ready, told) =
-            pipe_with(PipeFlags::CLOEXEC).map_err(|errno| Fault::node("starting the shim")(errno.into()))?;
-        let files = [order.lock.as_fd(), told.as_fd()];
-        if let Some(line) = lines.find(|line| line.order(&packet, &files)) {
-            return Ok(Started::Forked(ready, forker.clone(), Some(line)));
-        }
-        let (line, theirs) = staying.and_then(|staying| staying.open(user, array)).unzip();
-        let files: Vec<_> = files.into_iter().chain(input.as_ref().or(theirs.as_ref()).map(AsFd::as_fd)).collect();
-        if forker.ask(&packet, &files) {
-            return Ok(Started::Forked(ready, forker.clone(), line));
-        }
-    }
-    let Prepared { dir, lock, spec, .. } = order;
     spec.write(&dir).map_err(Fault::node("shim's order"))?;
     let child = command(forker, input).arg(&dir).arg(gpus).stdin(lock).spawn();
     Ok(Started::Run(Arc::new(Mutex::new(child.map_err(Fault::node("starting the shim"))?))))
@@ -166,7 +108,7 @@ fn together(mut command: Command, orders: Vec<Result<Prepared, Fault>>, gpus: St
     command.arg(TOGETHER).stdin(Stdio::null());
     let mut locks = Vec::new();
     let mut add = |order: Result<Prepared, Fault>| {
-        let Prepared { dir, lock, spec, .. } = order?;
+        let Prepared { dir, lock, spec } = order?;
         spec.write(&dir).map_err(Fault::node("shim's order"))?;
         command.arg(lock.as_raw_fd().to_string()).arg(dir);
         locks.push(lock);

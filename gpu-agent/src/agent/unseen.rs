@@ -130,7 +130,7 @@ mod tests {
         let found = look("this boot").await.unwrap();
         assert_eq!(found, Jobs { ids: vec![17], place: Place::Container });
         assert!(found.to_string().contains("(17): start it in the container"), "{found}");
-        Pid::of_self(Path::new(PROC)).unwrap().write(&rank_dir, 0, &[]).unwrap();
+        Pid::of_self(Path::new(PROC)).unwrap().write(&rank_dir, &[]).unwrap();
         assert_eq!(look("this boot").await, None, "its shim is seen");
         assert_eq!(look("a container's").await, Some(Jobs { ids: vec![17], place: Place::OtherBoot }));
         fs::remove_file(rank_dir.join("pid")).unwrap();

@@ -6,15 +6,14 @@
 
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::fd::OwnedFd;
 use std::ptr::null_mut;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 use nix::errno::Errno;
 use nix::libc;
 use planted::{Bug, planted};
-use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
+use rustix::thread::clock_nanosleep_absolute;
 
 use super::contain;
 use super::control::Control;
@@ -26,26 +25,19 @@ const LATE_MS: u64 = 250;
 const STACK_BYTES: usize = 256 << 10;
 
 /// A rank's deadline, as both threads see it. Clones share it.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Deadline(Arc<Shared>);
 
-#[derive(Default)]
 struct Shared {
-    control: OnceLock<Arc<Control>>,
-    /// The latest deadline that arrived by a signal ([`super::told`]), or with the order.
+    control: Arc<Control>,
+    /// The latest deadline that arrived by a signal ([`super::told`]).
     told: AtomicU64,
     is_enforced: AtomicBool,
 }
 
 impl Deadline {
-    /// From now on the deadline in this page counts, too.
-    pub fn follow(&self, control: Arc<Control>) {
-        let _ = self.0.control.set(control);
-    }
-
-    /// So that the thread needs no disk to read it.
-    pub fn keep_in_memory(&self) {
-        self.0.control.get().into_iter().for_each(|control| control.keep_in_memory());
+    pub fn of(control: Arc<Control>) -> Self {
+        Self(Arc::new(Shared { control, told: AtomicU64::new(0), is_enforced: AtomicBool::new(false) }))
     }
 
     pub fn tell(&self, deadline: u64) {
@@ -54,8 +46,7 @@ impl Deadline {
 
     /// In ms of CLOCK_BOOTTIME. Once it was enforced it lies in the past, whatever arrives later.
     pub fn at(&self) -> u64 {
-        let in_page = || self.0.control.get().map_or(0, |control| control.deadline());
-        if self.is_enforced() { 0 } else { in_page().max(self.0.told.load(Ordering::Acquire)) }
+        if self.is_enforced() { 0 } else { self.0.control.deadline().max(self.0.told.load(Ordering::Acquire)) }
     }
 
     /// Ask last before a process is made: a disk may have held up whatever came before, for any time.
@@ -70,96 +61,48 @@ impl Deadline {
     pub fn is_enforced(&self) -> bool {
         self.0.is_enforced.load(Ordering::SeqCst)
     }
-}
 
-/// The thread that kills the rank just behind its deadline. It goes on if this is dropped.
-pub struct Backstop {
-    thread: libc::pthread_t,
-    /// Freed once the thread is joined.
-    task: *mut Task,
-}
-
-struct Task {
-    deadline: Deadline,
-    containment: Containment,
-    timer: OwnedFd,
-    is_dismissed: AtomicBool,
-}
-
-impl Backstop {
-    /// Call it after the fork of the rank's process. A thread of the standard library would set up heaps and a stack for signals, which
-    /// is a thirtieth of the cost of a short task.
-    pub fn start(deadline: Deadline, containment: Containment) -> io::Result<Self> {
-        extern "C" fn run(task: *mut libc::c_void) -> *mut libc::c_void {
-            // SAFETY: the task from below, which outlives this thread.
-            unsafe { &*task.cast::<Task>() }.run();
-            null_mut()
+    /// Starts the thread that kills the rank just behind the deadline. Call it after the fork of the rank's process.
+    pub fn enforce(&self, containment: Containment) -> io::Result<()> {
+        if planted(Bug::ShimTrustsAgent) {
+            return Ok(());
         }
-        let timer = timerfd_create(clock::of_timers(), TimerfdFlags::CLOEXEC)?;
-        let is_dismissed = AtomicBool::new(planted(Bug::ShimTrustsAgent));
-        let task = Box::into_raw(Box::new(Task { deadline, containment, timer, is_dismissed }));
-        let (mut options, mut thread) = (MaybeUninit::uninit(), MaybeUninit::uninit());
-        // SAFETY: the options are made before their use and destroyed after it, the task may be shared with another thread, and a call
-        // that succeeds names the thread.
-        unsafe {
-            libc::pthread_attr_init(options.as_mut_ptr());
-            libc::pthread_attr_setstacksize(options.as_mut_ptr(), STACK_BYTES);
-            let refused = libc::pthread_create(thread.as_mut_ptr(), options.as_ptr(), run, task.cast());
-            libc::pthread_attr_destroy(options.as_mut_ptr());
-            if refused != 0 {
-                return Err(io::Error::from_raw_os_error(refused));
+        let deadline = self.clone();
+        let enforce = move || {
+            let due = || deadline.at().saturating_add(LATE_MS);
+            let mut at = due();
+            while boot_ms() < at {
+                let _ = clock_nanosleep_absolute(clock::of_sleeps(), &clock::timespec(at));
+                at = due();
             }
-            Ok(Self { thread: thread.assume_init(), task })
-        }
-    }
-
-    /// Tells the thread to end. Call it once no process of the rank is left.
-    pub fn dismiss(&self) {
-        let task = self.task();
-        task.is_dismissed.store(true, Ordering::SeqCst);
-        task.wake_at(0);
-    }
-
-    /// Waits for a thread that was dismissed. It kills nothing after this, if it is true.
-    pub fn join(self) -> bool {
-        // SAFETY: the thread was not joined before, and the task is freed only if the thread has ended.
-        unsafe {
-            let has_ended = libc::pthread_join(self.thread, null_mut()) == 0;
-            if has_ended {
-                drop(Box::from_raw(self.task));
-            }
-            has_ended
-        }
-    }
-
-    fn task(&self) -> &Task {
-        // SAFETY: it is freed only by `join`, which takes this value.
-        unsafe { &*self.task }
+            deadline.0.is_enforced.store(true, Ordering::SeqCst);
+            contain::kill_all(&containment, None);
+        };
+        in_bare_thread(enforce)?;
+        // This may block on the disk, so the thread starts first.
+        self.0.control.keep_in_memory();
+        Ok(())
     }
 }
 
-impl Task {
-    fn run(&self) {
-        loop {
-            let at = self.deadline.at().saturating_add(LATE_MS);
-            self.wake_at(at);
-            // After the timer is set: that may have undone the wake of a dismissal.
-            if self.is_dismissed.load(Ordering::SeqCst) {
-                return;
-            }
-            if boot_ms() >= at {
-                break;
-            }
-            let _ = rustix::io::read(&self.timer, &mut [0; 8]);
-        }
-        self.deadline.0.is_enforced.store(true, Ordering::SeqCst);
-        contain::kill_all(&self.containment, None);
+/// A thread of the standard library sets up heaps and a stack for signals, which is a thirtieth of the cost of a short task.
+fn in_bare_thread<F: FnOnce() + Send + 'static>(work: F) -> io::Result<()> {
+    extern "C" fn run<F: FnOnce()>(work: *mut libc::c_void) -> *mut libc::c_void {
+        // SAFETY: the box from below, which nothing else has. It is not freed: the thread would need a heap for that.
+        unsafe { work.cast::<F>().read()() };
+        null_mut()
     }
-
-    fn wake_at(&self, at: u64) {
-        let once = Itimerspec { it_interval: Timespec::default(), it_value: clock::timespec(at) };
-        let _ = timerfd_settime(&self.timer, TimerfdTimerFlags::ABSTIME, &once);
-    }
+    let work = Box::into_raw(Box::new(work));
+    let (mut options, mut thread) = (MaybeUninit::uninit(), MaybeUninit::uninit());
+    // SAFETY: the options are made before their use and destroyed after it, and `work` may go to another thread.
+    let refused = unsafe {
+        libc::pthread_attr_init(options.as_mut_ptr());
+        libc::pthread_attr_setstacksize(options.as_mut_ptr(), STACK_BYTES);
+        let refused = libc::pthread_create(thread.as_mut_ptr(), options.as_ptr(), run::<F>, work.cast());
+        libc::pthread_attr_destroy(options.as_mut_ptr());
+        refused
+    };
+    if refused == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(refused)) }
 }
 
 /// A kernel timer that sends SIGCONT to this process.

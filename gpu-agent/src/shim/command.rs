@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
 
 /// How many bytes of a script's first line the kernel reads.
-pub const LINE: usize = 256;
+const LINE: u64 = 256;
 /// Commands that exist only inside a shell.
 const OF_THE_SHELL: [&str; 25] = [
     ".", "alias", "bg", "cd", "declare", "eval", "exec", "export", "for", "function", "if", "let", "local", "module",
@@ -94,8 +94,8 @@ pub fn find_in(program: &str, path: &OsStr, cwd: &Path) -> Option<PathBuf> {
 /// The first line without its line end, as far as the kernel reads it.
 pub fn first_line(path: &Path) -> Option<Vec<u8>> {
     let is_file = fs::metadata(path).is_ok_and(|meta| meta.is_file());
-    let mut start = Vec::with_capacity(LINE);
-    File::open(path).ok().filter(|_| is_file)?.take(LINE as u64).read_to_end(&mut start).ok()?;
+    let mut start = Vec::with_capacity(LINE as usize);
+    File::open(path).ok().filter(|_| is_file)?.take(LINE).read_to_end(&mut start).ok()?;
     start.split(|byte| *byte == b'\n').next().map(<[u8]>::to_vec)
 }
 

@@ -4,15 +4,12 @@
 //! it, and the others go on. Without such a group the shim adds up the processes and does the same itself. Neither number has
 //! the kernel's cache of files, which gives way to what processes need.
 
-use std::cell::OnceCell;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-
+use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::time::TimeValLike;
 use nix::unistd::Pid;
 
 use super::contain::descendants;
-use super::reap::Usage;
 use super::record::{Group, Resource, Used};
 use crate::clock::boot_ms;
 use crate::kernel_text;
@@ -28,21 +25,14 @@ const FIRST: u64 = 250;
 const PART: u64 = 20;
 /// In v1 the kernel tells the most memory that a group had, and not whether the limit was reached.
 const NEARLY: u64 = 1 << 20;
-const KILLS: &str = "oom_kill";
 
 pub struct Gauge {
     /// In bytes; 0 = none.
     limit: u64,
     /// The group that counts the rank's memory.
     group: Option<Group>,
-    peak_file: Counter,
-    kills_file: Counter,
     /// Most bytes in use at any look.
     peak: u64,
-    /// Most bytes that the group has held, once the rank has ended.
-    most: Option<u64>,
-    /// Of its processes that have ended.
-    ended: Usage,
     is_over: bool,
     is_told: bool,
     began: u64,
@@ -54,19 +44,8 @@ impl Gauge {
     pub fn new(limit_mib: u64, held: &[Group]) -> Self {
         let limit = limit_mib.saturating_mul(1 << 20);
         let group = held.iter().find(|group| group.of == Resource::Memory).cloned();
-        let mut gauge = Self {
-            limit,
-            group,
-            peak_file: Counter::default(),
-            kills_file: Counter::default(),
-            peak: 0,
-            most: None,
-            ended: Usage::default(),
-            is_over: false,
-            is_told: false,
-            began: boot_ms(),
-            next_look: None,
-        };
+        let mut gauge =
+            Self { limit, group, peak: 0, is_over: false, is_told: false, began: boot_ms(), next_look: None };
         gauge.next_look = gauge.wait(0, 0).map(|wait| gauge.began + wait);
         gauge
     }
@@ -124,23 +103,20 @@ impl Gauge {
 
     /// How many processes of the rank the kernel has killed for lack of memory; `None` = no group counts them.
     pub fn killed(&self) -> Option<u64> {
-        let group = self.group.as_ref()?;
-        self.kills_file.read(group, kills_file(group), |text| field(text, KILLS))
-    }
-
-    /// Counts a process that the shim has reaped.
-    pub fn count(&mut self, used: Usage) {
-        self.ended = Usage { cpu_us: self.ended.cpu_us + used.cpu_us, largest: self.ended.largest.max(used.largest) };
+        killed(self.group.as_ref()?)
     }
 
     /// What the rank used, now that its processes have ended. Its group must still be there.
     pub fn total(&mut self) -> Used {
-        let (cpu_ms, largest) = (self.ended.cpu_us / 1_000, self.ended.largest);
+        let (mut cpu_ms, mut largest) = (0, 0);
+        if let Ok(ended) = getrusage(UsageWho::RUSAGE_CHILDREN) {
+            let time = ended.user_time() + ended.system_time();
+            cpu_ms = u64::try_from(time.num_milliseconds()).unwrap_or(0);
+            largest = ended.max_rss().unsigned_abs() << 10;
+        }
         // The largest process may have come and gone between two looks. With the files that it mapped it can seem larger than
         // the whole group ever was.
-        let read = |group| self.peak_file.read(group, peak_file(group), |text| text.trim().parse().ok());
-        self.most = self.group.as_ref().and_then(read);
-        let most = self.most.unwrap_or(u64::MAX);
+        let most = self.group.as_ref().and_then(most).unwrap_or(u64::MAX);
         // Otherwise a look would change nothing, and the kernel takes its time for one.
         if self.limit > 0 || most > largest {
             self.look();
@@ -149,38 +125,6 @@ impl Gauge {
         let oom_killed = self.is_over || self.killed().is_some_and(|killed| killed > 0);
         Used { peak_mib: peak.div_ceil(1 << 20), cpu_ms, run_ms: 0, out_of_memory: self.is_over, oom_killed }
     }
-
-    /// The same for a further rank in the group, which had this one child.
-    pub fn total_of_next(&mut self, used: Usage) -> Used {
-        (self.peak, self.ended) = (0, used);
-        self.total()
-    }
-
-    /// Most bytes that the group has held with its part of the kernel's cache, as [`Self::total`] has found.
-    pub fn most(&self) -> Option<u64> {
-        self.most
-    }
-}
-
-/// A short file of the group that stays open: to open it costs more than to read it.
-#[derive(Default)]
-struct Counter(OnceCell<Option<File>>);
-
-impl Counter {
-    fn read(&self, group: &Group, name: &str, number: impl Fn(&str) -> Option<u64>) -> Option<u64> {
-        let mut text = [0; 512];
-        let length =
-            self.0.get_or_init(|| File::open(group.path.join(name)).ok()).as_ref()?.read_at(&mut text, 0).ok()?;
-        number(str::from_utf8(&text[..length]).ok()?)
-    }
-}
-
-fn peak_file(group: &Group) -> &'static str {
-    if group.is_v2 { "memory.peak" } else { "memory.max_usage_in_bytes" }
-}
-
-fn kills_file(group: &Group) -> &'static str {
-    if group.is_v2 { "memory.events" } else { "memory.oom_control" }
 }
 
 /// Reads a number of one of the group's files.
@@ -196,11 +140,12 @@ pub(super) fn in_use(group: &Group) -> u64 {
 
 /// Most bytes that the group had at any time, with its part of the kernel's cache.
 pub(super) fn most(group: &Group) -> Option<u64> {
-    kernel_text::read(group.path.join(peak_file(group))).ok()?.trim().parse().ok()
+    let file = if group.is_v2 { "memory.peak" } else { "memory.max_usage_in_bytes" };
+    kernel_text::read(group.path.join(file)).ok()?.trim().parse().ok()
 }
 
 fn killed(group: &Group) -> Option<u64> {
-    number(group, kills_file(group), KILLS)
+    number(group, if group.is_v2 { "memory.events" } else { "memory.oom_control" }, "oom_kill")
 }
 
 /// Whether the kernel has killed a process since the group had reached its own limit, and not since the machine was full.

@@ -119,7 +119,7 @@ mod tests {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let processes = Processes::now();
         let unstarted = processes.of_rank(dir.path());
-        Pid::of_self(Path::new(PROC)).unwrap().write(dir.path(), 0, &["/nowhere".into(), dir.path().into()]).unwrap();
+        Pid::of_self(Path::new(PROC)).unwrap().write(dir.path(), &["/nowhere".into(), dir.path().into()]).unwrap();
         fs::write(dir.path().join("memory.current"), "9000\n").unwrap();
         fs::write(dir.path().join("memory.stat"), "anon 4096\nfile 3880\nshmem 1024\n").unwrap();
         let counted = processes.of_rank(dir.path());

@@ -2,9 +2,6 @@
 //! with "signal 9", or with an error of its own if a worker was killed, so its log says that memory was short.
 
 use std::fs;
-use std::io::{Cursor, Write};
-
-use rustix::fs::{Mode, OFlags, open};
 
 /// How little the kernel spares this process: -1000 = never killed, 0 = as any other.
 const SPARED: &str = "/proc/self/oom_score_adj";
@@ -24,15 +21,10 @@ pub fn spare() {
 }
 
 /// Makes this process, a job's, one that goes before its agent and shim. An agent that the kernel spares must not pass that
-/// on: a job without bound would end everything else on the machine. It allocates no memory.
+/// on: a job without bound would end everything else on the machine.
 pub fn spare_no_more() {
-    let Ok(file) = open(SPARED, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()) else { return };
-    let mut text = [0; 16];
-    let length = rustix::io::read(&file, &mut text).unwrap_or(0);
-    let Some(of_agent) = str::from_utf8(&text[..length]).ok().and_then(|text| text.trim().parse().ok()) else { return };
-    let mut text = Cursor::new(text);
-    if write!(text, "{}", of_job(of_agent)).is_ok() {
-        let _ = rustix::io::write(&file, &text.get_ref()[..text.position() as usize]);
+    if let Some(of_agent) = spared() {
+        let _ = fs::write(SPARED, of_job(of_agent).to_string());
     }
 }
 

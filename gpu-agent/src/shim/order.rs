@@ -10,7 +10,6 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::Timespec;
 
 use super::inside::Container;
-use super::reap::reaped_ms;
 use super::record::{self, Ended, Outcome, Pid, Spec};
 use super::single::Shim;
 use super::{contain, limits};
@@ -22,7 +21,7 @@ const AGENT_WAITS: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 /// What the agent hands to the shim of one rank.
 pub(super) struct Order {
     pub(super) dir: PathBuf,
-    /// Held until the rank's end is on record.
+    /// Held until the shim exits.
     pub(super) lock: OwnedFd,
     pub(super) spec: Spec,
     /// Standard input of the rank; `None` = none.
@@ -40,13 +39,13 @@ pub(super) fn launch(dir: &Path) -> io::Result<()> {
     };
     let order = Order { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
     let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
-    separate(order, |order| watch_over(order, told, Path::new(record::PROC)))?;
+    separate(order, told)?;
     wait_until_ready(&ready);
     Ok(())
 }
 
-/// Makes what contains the rank, and forks the process that does `watch`.
-pub(super) fn separate(mut order: Order, watch: impl FnOnce(Order) -> io::Result<()>) -> io::Result<()> {
+/// Makes what contains the rank, and forks the process that watches over it.
+pub(super) fn separate(mut order: Order, told: OwnedFd) -> io::Result<()> {
     let separated = Container::of(&order.spec).and_then(|container| {
         order.container = container;
         contain::separate(&order.spec.containment, order.container.as_ref())
@@ -57,7 +56,9 @@ pub(super) fn separate(mut order: Order, watch: impl FnOnce(Order) -> io::Result
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
         Ok(ForkResult::Parent { .. }) => Ok(()),
-        Ok(ForkResult::Child) => std::process::exit(i32::from(watch(order).is_err())),
+        Ok(ForkResult::Child) => {
+            std::process::exit(i32::from(watch_over(order, told, Path::new(record::PROC)).is_err()))
+        }
         Err(errno) => record(&order.dir, node_fault("fork", &errno.into())),
     }
 }
@@ -94,24 +95,14 @@ pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
 
 /// `proc`: a mount of /proc that shows this process under the number by which the agent knows it.
 pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result<()> {
-    settle(&order, proc)?.map_or(Ok(()), |me| watch(order, Some(told), me).map(drop))
-}
-
-/// Makes this process one that can watch over ranks, and returns it as the agent knows it. `None` = it can't, which is on record.
-pub(super) fn settle(order: &Order, proc: &Path) -> io::Result<Option<Pid>> {
     let _ = setsid();
-    match Pid::of_self(proc).and_then(|me| contain::settle(&order.spec.containment).map(|()| me)) {
-        Ok(me) => Ok(Some(me)),
-        Err(error) => record(&order.dir, node_fault("shim", &error)).map(|()| None),
-    }
-}
-
-/// Returns as [`Shim::run`] does, with the rank's lock free.
-pub(super) fn watch(order: Order, told: Option<OwnedFd>, me: Pid) -> io::Result<Option<Outcome>> {
     let Order { dir, lock: _lock, spec, input, container } = order;
-    let noted = me.write(&dir, reaped_ms(), &limits::paths(&spec.limits, &spec.cpus));
-    match noted.and_then(|()| Shim::new(&dir, spec, (input, container), told)) {
+    let prepared = Pid::of_self(proc)
+        .and_then(|me| me.write(&dir, &limits::paths(&spec.limits, &spec.cpus)))
+        .and_then(|()| contain::settle(&spec.containment))
+        .and_then(|()| Shim::new(&dir, spec, (input, container), told));
+    match prepared {
         Ok(shim) => shim.run(),
-        Err(error) => record(&dir, node_fault("shim", &error)).map(|()| None),
+        Err(error) => record(&dir, node_fault("shim", &error)),
     }
 }

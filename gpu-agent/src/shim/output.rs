@@ -11,7 +11,6 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, poll};
@@ -51,11 +50,10 @@ pub struct Output {
     /// Closing it tells the thread that no more output comes.
     over: OwnedFd,
     done: Receiver<()>,
-    thread: JoinHandle<()>,
 }
 
 impl Output {
-    /// The process must not fork until this is finished, but for an exec: it has a second thread.
+    /// The process must not fork after this call, but for an exec: it has a second thread.
     pub fn start(reader: OwnedFd, log: Log) -> io::Result<Self> {
         Self::run(log, move |ends, log| copy(&reader, ends, log))
     }
@@ -65,18 +63,17 @@ impl Output {
         log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE);
         let (ends, over) = pipe_with(PipeFlags::CLOEXEC)?;
         let (tell, done) = channel();
-        let thread = std::thread::Builder::new().name("output".into()).spawn(move || {
+        std::thread::Builder::new().name("output".into()).spawn(move || {
             work(&ends, log);
             let _ = tell.send(());
         })?;
-        Ok(Self { over, done, thread })
+        Ok(Self { over, done })
     }
 
-    /// Call after the rank's last process is gone. Waits until its output is in the log, or `within` has passed. False = the thread
-    /// is still there.
-    pub fn finish(self, within: Duration) -> bool {
+    /// Call after the rank's last process is gone. Waits until its output is in the log, or `within` has passed.
+    pub fn finish(self, within: Duration) {
         drop(self.over);
-        self.done.recv_timeout(within).is_ok() && self.thread.join().is_ok()
+        let _ = self.done.recv_timeout(within);
     }
 }
 
@@ -95,7 +92,7 @@ fn copy(reader: &OwnedFd, ends: &OwnedFd, mut log: Log) {
 }
 
 /// Copies what a rank has written last for which no thread was started.
-pub fn copy_rest(reader: &OwnedFd, log: &mut Log) {
+pub fn copy_rest(reader: &OwnedFd, mut log: Log) {
     if rustix::io::ioctl_fionread(reader) != Ok(0) {
         log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE);
         drain(reader, &mut vec![0; CHUNK], |data| log.take(data));
@@ -219,7 +216,7 @@ impl Log {
         }
     }
 
-    pub(super) fn close(&mut self) {
+    pub(super) fn close(mut self) {
         self.tell_missing();
         let _ = self.put_back();
     }

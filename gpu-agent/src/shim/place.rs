@@ -65,18 +65,8 @@ pub fn activate(env: &mut BTreeMap<String, String>, node: &str) -> Option<String
 
 /// The same, and returns the name of the missing environment.
 pub fn settle(env: &mut BTreeMap<String, String>) -> Option<String> {
-    settle_by(env, |dir| Path::new(dir).is_dir())
-}
-
-/// Whether an environment was active when the job was submitted.
-pub fn is_activated(env: &[(String, String)]) -> bool {
-    env.iter().any(|(name, _)| name == PREPEND)
-}
-
-/// [`settle`], where the caller says which directories are here.
-pub fn settle_by(env: &mut BTreeMap<String, String>, mut is_here: impl FnMut(&str) -> bool) -> Option<String> {
     let wanted = env.remove(PREPEND)?;
-    let here: Vec<&str> = wanted.split(':').filter(|dir| dir.starts_with('/') && is_here(dir)).collect();
+    let here: Vec<&str> = wanted.split(':').filter(|dir| dir.starts_with('/') && Path::new(dir).is_dir()).collect();
     if here.is_empty() {
         let named: Vec<String> = ACTIVATED.iter().filter_map(|name| env.remove(*name)).collect();
         return Some(named.into_iter().next().unwrap_or_else(|| wanted.clone()));

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ffi::CString;
-use std::fs::File;
+use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
@@ -14,17 +14,18 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
-use nix::unistd::{ForkResult, Pid, execve, execvpe, fork};
+use nix::sched::{CpuSet, sched_setaffinity};
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal};
+use nix::unistd::{ForkResult, Gid, Pid, Uid, execve, execvpe, fork, getppid, setgid, setgroups, setsid, setuid};
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::chdir;
+use rustix::process::{chdir, ioctl_tiocsctty};
 
 use super::attached::{self, Sinks};
 use super::backstop::Deadline;
-use super::direct::Starter;
-use super::entry::{Ends, Entry, Signals, errno};
 use super::inside::{self, Container};
-use super::record::{Group, Spec};
-use super::{command, limits, output, place, sinks};
+use super::record::{Containment, Group, Spec};
+use super::{command, contain, core_dumps, descriptors, limits, marked, memory, output, place, sinks};
 
 /// Why a rank could not be started, and whether the job or the node is at fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,17 +57,23 @@ const ANSWER: usize = 4096;
 /// forked while it wrote the file.
 const BUSY: (u32, Duration) = (100, Duration::from_millis(10));
 
-/// A rank's process of which it is not told yet that it has become its command.
+/// A rank's process that has not become its command yet.
 pub struct Starting {
     pub pid: Pid,
-    way: Way,
+    /// Closed without data once the command runs; otherwise carries the step, the errno and a reason in words.
+    answer: OwnedFd,
 }
 
-enum Way {
-    /// This pipe is closed without data once the command runs; otherwise it carries the step, the errno and a reason in words.
-    Fork(OwnedFd),
-    /// The command runs. The thread that watched its start ends with this.
-    Direct { _starter: Starter },
+/// The command's ends of what it reads and writes.
+pub struct Ends {
+    pub input: Option<OwnedFd>,
+    pub output: OwnedFd,
+    /// `None` = they go to the output.
+    pub errors: Option<OwnedFd>,
+    /// The output is a terminal, which becomes the command's own.
+    pub is_terminal: bool,
+    /// The way to the shim for files of the user that take the output.
+    pub files: Option<OwnedFd>,
 }
 
 /// What became of a start.
@@ -123,15 +130,16 @@ pub fn start_on(
         // The job may open the pipe by name (`/dev/stdin`), which needs its user's rights.
         fchown(input, Some(user.uid), Some(user.gid)).map_err(node("pipe of the input"))?;
     }
-    let limits = limits::files_to_enter(held);
-    let entry = Entry::new(spec, &limits, Signals::ALL).map_err(node("cgroup"))?;
+    let cgroup = open_cgroup(&spec.containment).map_err(node("cgroup"))?;
     let script = attached::open(&spec.attached).map_err(node("file of its script"))?;
     let (answer, told) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
-    let mut child = Child { spec, entry, image, script, ends, container };
+    let (cpus, groups) = (cpu_set(&spec.cpus), groups(spec));
+    let limits = limits::files_to_enter(held);
     deadline.map_or(Ok(()), Deadline::allows_start).map_err(|late| Failure::of_node(late.to_string()))?;
+    let mut child = Child { spec, shim: Pid::this(), image, script, ends, cgroup, limits, cpus, groups, container };
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
-        Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, way: Way::Fork(answer) }),
+        Ok(ForkResult::Parent { child }) => Ok(Starting { pid: child, answer }),
         Ok(ForkResult::Child) => {
             let Err(refused) = child.become_the_command();
             let mut bytes = vec![refused.step];
@@ -147,22 +155,9 @@ pub fn start_on(
 }
 
 impl Starting {
-    pub(super) fn begun(pid: Pid, starter: Starter) -> Self {
-        Self { pid, way: Way::Direct { _starter: starter } }
-    }
-
-    /// What can be read once the answer is there; `None` = it is.
-    pub fn awaited(&self) -> Option<BorrowedFd<'_>> {
-        match &self.way {
-            Way::Fork(answer) => Some(answer.as_fd()),
-            Way::Direct { .. } => None,
-        }
-    }
-
     pub fn answer(&self, spec: &Spec) -> Answer {
-        let Some(answer) = self.awaited() else { return Answer::Runs };
         let mut bytes = [0; ANSWER];
-        match rustix::io::read(answer, &mut bytes) {
+        match rustix::io::read(&self.answer, &mut bytes) {
             Ok(0) => Answer::Runs,
             Ok(length) => {
                 let [step, a, b, c, d, ref why @ ..] = bytes;
@@ -171,6 +166,12 @@ impl Starting {
             }
             Err(_) => Answer::NotYet,
         }
+    }
+}
+
+impl AsFd for Starting {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.answer.as_fd()
     }
 }
 
@@ -224,10 +225,15 @@ impl From<inside::Refused> for Refused {
 
 struct Child<'a> {
     spec: &'a Spec,
-    entry: Entry<'a>,
+    shim: Pid,
     image: Program,
     script: Option<File>,
     ends: Ends,
+    cgroup: Option<File>,
+    /// The files by which it enters the groups that hold it to its limits.
+    limits: Vec<File>,
+    cpus: Option<CpuSet>,
+    groups: Vec<Gid>,
     /// To the rank's container.
     container: Option<&'a Container>,
 }
@@ -235,7 +241,7 @@ struct Child<'a> {
 impl Child<'_> {
     /// Returns only on failure.
     fn become_the_command(&mut self) -> Result<Infallible, Refused> {
-        self.entry.prepare(&self.ends).map_err(Refused::at(STEP_RIGHTS))?;
+        self.prepare().map_err(Refused::at(STEP_RIGHTS))?;
         let mut env = std::mem::take(&mut self.image.env);
         let files = self.ends.files.as_ref();
         let open_sinks = || files.map(|way| Sinks::open(&self.spec.attached, way, &self.spec.node)).unwrap_or_default();
@@ -245,7 +251,7 @@ impl Child<'_> {
                 let sinks =
                     inside::with_rights_of(self.spec.user.as_ref(), open_sinks).map_err(inside::Refused::of_machine)?;
                 let (start, told) = container.enter(self.spec, inside)?;
-                self.entry.take_rights().map_err(Refused::at(STEP_RIGHTS))?;
+                self.take_rights().map_err(Refused::at(STEP_RIGHTS))?;
                 chdir(&start).map_err(|error| Refused {
                     step: STEP_DIRECTORY,
                     errno: errno(error),
@@ -255,7 +261,7 @@ impl Child<'_> {
                 (told, sinks)
             }
             None => {
-                self.entry.take_rights().map_err(Refused::at(STEP_RIGHTS))?;
+                self.take_rights().map_err(Refused::at(STEP_RIGHTS))?;
                 (self.enter_directory()?, open_sinks())
             }
         };
@@ -321,6 +327,79 @@ impl Child<'_> {
         }
         Ok(None)
     }
+
+    /// Does what needs the rights of the agent.
+    fn prepare(&self) -> nix::Result<()> {
+        setsid()?;
+        ignore_no_signal();
+        SigSet::empty().thread_set_mask()?;
+        let Ends { input, output, errors, is_terminal, files: _ } = &self.ends;
+        if *is_terminal {
+            ioctl_tiocsctty(output).map_err(errno)?;
+        }
+        if let Some(input) = input.as_ref().or(is_terminal.then_some(output)) {
+            rustix::stdio::dup2_stdin(input).map_err(errno)?;
+        }
+        rustix::stdio::dup2_stdout(output).map_err(errno)?;
+        rustix::stdio::dup2_stderr(errors.as_ref().unwrap_or(output)).map_err(errno)?;
+        if let Some(procs) = &self.cgroup {
+            rustix::io::write(procs, b"0").map_err(errno)?;
+        }
+        for procs in &self.limits {
+            let entered = rustix::io::write(procs, b"0").map_err(errno);
+            if self.spec.limits.must_close {
+                entered?;
+            }
+        }
+        if !matches!(self.spec.containment, Containment::PidNamespace { .. }) {
+            marked::mark(&self.spec.env);
+        }
+        if let Some(cpus) = &self.cpus {
+            // Fails where it is not permitted, or the cpuset lacks these CPUs: the rank then runs unpinned.
+            let _ = sched_setaffinity(Pid::from_raw(0), cpus);
+        }
+        descriptors::set(self.spec.files);
+        core_dumps::leave_out();
+        memory::spare_no_more();
+        if self.spec.own_cwd {
+            chdir(&self.spec.cwd).map_err(errno)?;
+        } else if self.spec.cwd_inode != 0 {
+            chdir(&self.spec.own_dir).map_err(errno)?;
+        }
+        Ok(())
+    }
+
+    /// Takes on the rights of the rank's user.
+    fn take_rights(&self) -> nix::Result<()> {
+        if let Some(user) = &self.spec.user {
+            setgroups(&self.groups)?;
+            setgid(Gid::from_raw(user.gid))?;
+            setuid(Uid::from_raw(user.uid))?;
+        }
+        if !contain::is_init(self.shim) {
+            prctl::set_pdeathsig(Signal::SIGKILL)?;
+            if getppid() != self.shim {
+                // The shim died before the death signal was set.
+                return Err(Errno::ESRCH);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A signal that is ignored stays so across an exec, and a shell script can't even `trap` it. What starts an agent may leave any
+/// ignored. By the kernel's own call, since the C library refuses for the two that it keeps for itself, and ignores them in what it spawns.
+fn ignore_no_signal() {
+    /// The kernel's `sigaction` for the default, in any order of its fields.
+    const DEFAULT: [u64; 4] = [0; 4];
+    for number in 1..=libc::SIGRTMAX() {
+        // SAFETY: the kernel only reads the action, which runs no code of this program. It refuses SIGKILL and SIGSTOP.
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, number, DEFAULT.as_ptr(), 0usize, size_of::<u64>()) };
+    }
+}
+
+fn errno(error: rustix::io::Errno) -> Errno {
+    Errno::from_raw(error.raw_os_error())
 }
 
 /// `told`: the child's own explanation; may be empty. The shim looks at no path of the job itself: it may be root.
@@ -362,4 +441,21 @@ fn judge(spec: &Spec, step: u8, errno: Errno, told: &str) -> Failure {
         _ if !told.is_empty() => Failure::of_node(told.to_owned()),
         _ => Failure::of_node(format!("preparing the rank's process: {error}")),
     }
+}
+
+fn open_cgroup(containment: &Containment) -> io::Result<Option<File>> {
+    match containment {
+        Containment::Cgroup(path) => OpenOptions::new().write(true).open(path.join("cgroup.procs")).map(Some),
+        _ => Ok(None),
+    }
+}
+
+fn cpu_set(cpus: &[u32]) -> Option<CpuSet> {
+    let mut set = CpuSet::new();
+    let known = cpus.iter().filter(|cpu| set.set(**cpu as usize).is_ok()).count();
+    (known > 0).then_some(set)
+}
+
+fn groups(spec: &Spec) -> Vec<Gid> {
+    spec.user.iter().flat_map(|user| &user.groups).map(|gid| Gid::from_raw(*gid)).collect()
 }

@@ -447,10 +447,10 @@ impl Pid {
         false
     }
 
-    /// The record of a shim, with the CPU time of its earlier ranks and the control groups that it will make.
-    pub fn write(&self, dir: &Path, earlier_cpu_ms: u64, groups: &[PathBuf]) -> io::Result<()> {
+    /// The record of a shim, with the cgroups that it will create.
+    pub fn write(&self, dir: &Path, groups: &[PathBuf]) -> io::Result<()> {
         let groups: String = groups.iter().map(|path| format!("{}\n", path.display())).collect();
-        let text = format!("{} {} {earlier_cpu_ms}\n{groups}", self.number, self.start);
+        let text = format!("{} {}\n{groups}", self.number, self.start);
         replace(&dir.join(PID), text.as_bytes(), false)
     }
 
@@ -474,7 +474,7 @@ impl Pid {
     }
 }
 
-/// CPU time of the ranks that the shim had before this one: the kernel counts it for all together.
+/// CPU time of the shim's earlier ranks, which the kernel includes in its total. Only shims of release 0.2.0 have any.
 pub fn earlier_cpu_ms(dir: &Path) -> u64 {
     let text = fs::read_to_string(dir.join(PID)).unwrap_or_default();
     text.lines().next().and_then(|line| line.split(' ').nth(2)?.parse().ok()).unwrap_or(0)
@@ -502,13 +502,11 @@ impl Spec {
     }
 }
 
-/// Makes what the directory of a lasting rank needs: room for the exit record, so that its end can be recorded on a full disk, and the
-/// control page. `deadline` and `is_open` as in that page.
-pub fn furnish(dir: &Path, deadline: u64, is_open: bool) -> io::Result<()> {
+/// Reserves room for the exit record before the rank starts, so that its end can be recorded on a full disk.
+pub fn reserve(dir: &Path) -> io::Result<()> {
     let mut bytes = super::control::unique().to_vec();
     bytes.resize(EXIT_BYTES, b' ');
-    begin(&dir.join(EXIT))?.write_all(&bytes)?;
-    Control::create(&dir.join(CONTROL), deadline, is_open)
+    begin(&dir.join(EXIT))?.write_all(&bytes)
 }
 
 impl Ended {
@@ -523,14 +521,6 @@ impl Ended {
         let file = options.open(fresh(&path))?;
         file.write_all_at(&bytes, 0)?;
         settle(&path, &file, true)
-    }
-
-    /// Writes an end that a [journal](super::journal) has: in place, and without a sync. A reader that finds the record empty while the
-    /// rank's lock is held reads it again.
-    pub fn show(&self, dir: &Path) -> io::Result<()> {
-        let (path, bytes) = (dir.join(EXIT), serde_json::to_vec(self)?);
-        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
-        file.write_all(&bytes).inspect_err(|_| drop(fs::remove_file(&path)))
     }
 
     /// `None` = no exit record yet.

@@ -14,20 +14,19 @@ use nix::unistd::Pid;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
 
-use super::backstop::{Alarm, Backstop, Deadline};
+use super::backstop::{Alarm, Deadline};
 use super::control::{Control, Phase};
-use super::entry::Ends;
 use super::gauge::Gauge;
 use super::inside::Container;
 use super::output::{self, Log, Output};
-use super::rank::{self, Answer, Failure, Sources, Starting};
+use super::rank::{self, Answer, Ends, Failure, Sources, Starting};
 use super::reap::{Reaped, has_children, reap};
 use super::record::{self, Cause, Containment, Ended, Exit, Group, Held, Outcome, Resource, Spec};
 use super::saving::{self, Saving};
 use super::steps::session::Session;
 use super::steps::{self, Steps, terminal};
 use super::watch::{Do, Seen, Watch};
-use super::{contain, direct, file_size, limits, memory, sinks, told};
+use super::{contain, file_size, limits, memory, sinks, told};
 use crate::clock::{self, boot_ms, leap, wall_ms};
 
 /// How long to wait for the last output of a rank that has ended.
@@ -38,9 +37,6 @@ const RECORD_RETRY: Duration = Duration::from_millis(500);
 const LEFT_TOLD: usize = 8;
 /// How long a silent rank runs without a thread for its output, in ms.
 const EARLY_MS: u64 = 100;
-/// The signals that a shim heeds beside SIGCHLD: the agent's wake, and those that tell it to end.
-pub(super) const HEEDED: [Signal; 5] =
-    [Signal::SIGUSR1, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT];
 
 fn of_log(error: io::Error) -> Failure {
     Failure::of_node(format!("the log of its output: {error}"))
@@ -67,24 +63,11 @@ struct Early {
     is_closed: bool,
 }
 
-/// A rank whose command has begun by the [short way](super::brief), and has not been reaped.
-pub(super) struct Begun {
-    pub(super) pid: Pid,
-    pub(super) started_ms: u64,
-    /// The one that it began with.
-    pub(super) deadline: u64,
-    pub(super) reader: OwnedFd,
-    pub(super) log: Log,
-    pub(super) held: Vec<Group>,
-    pub(super) killed_before: Option<u64>,
-}
-
 pub(super) struct Shim {
     dir: PathBuf,
     spec: Spec,
     control: Arc<Control>,
     deadline: Deadline,
-    backstop: Option<Backstop>,
     /// `None` = the kernel refused it; the agent then continues a shim that was stopped.
     alarm: Option<Alarm>,
     watch: Watch,
@@ -110,44 +93,34 @@ pub(super) struct Shim {
     /// From the rank's start until its end.
     gauge: Option<Gauge>,
     steps: Steps,
-    /// How the rank ended, if it did so by itself, that is on disk, and its output is in its files.
-    well_ended: Option<Outcome>,
 }
 
 impl Shim {
-    /// `told`: `None` = the agent does not wait for it.
     pub(super) fn new(
         dir: &Path,
         spec: Spec,
-        given: (Option<OwnedFd>, Option<Container>),
-        told: Option<OwnedFd>,
-    ) -> io::Result<Self> {
-        Self::with(Deadline::default(), dir, spec, given, told)
-    }
-
-    fn with(
-        deadline: Deadline,
-        dir: &Path,
-        spec: Spec,
         (input, container): (Option<OwnedFd>, Option<Container>),
-        told: Option<OwnedFd>,
+        told: OwnedFd,
     ) -> io::Result<Self> {
-        let mask: SigSet = HEEDED.into_iter().chain([Signal::SIGCHLD]).collect();
+        let mut mask = SigSet::empty();
+        for signal in
+            [Signal::SIGCHLD, Signal::SIGUSR1, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT]
+        {
+            mask.add(signal);
+        }
         // All others too: a job may send any to its parent, as servers do that are ready.
         SigSet::all().thread_block()?;
         let control = Arc::new(Control::open(&dir.join(record::CONTROL))?);
-        deadline.follow(control.clone());
         Ok(Self {
-            deadline,
+            deadline: Deadline::of(control.clone()),
             control,
-            backstop: None,
             alarm: Alarm::new().ok(),
             watch: Watch::new(spec.grace_ms, spec.limit_ms).warn(spec.warning),
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
             timer: timerfd_create(clock::of_timers(), TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
             dir: dir.to_owned(),
             spec,
-            told,
+            told: Some(told),
             rank: None,
             starting: None,
             input,
@@ -160,36 +133,10 @@ impl Shim {
             killed_before: None,
             gauge: None,
             steps: Steps::open(dir),
-            well_ended: None,
         })
     }
 
-    /// An error ends the shim, and with it the rank, which then counts as lost.
-    pub(super) fn adopt(dir: &Path, spec: Spec, begun: Begun) -> io::Result<Self> {
-        let Begun { pid, started_ms, deadline: first, reader, log, held, killed_before } = begun;
-        // Before the disk is touched.
-        let deadline = Deadline::default();
-        deadline.tell(first);
-        let backstop = Backstop::start(deadline.clone(), spec.containment.clone())?;
-        file_size::raise();
-        record::furnish(dir, first, true)?;
-        let mut shim = Self {
-            backstop: Some(backstop),
-            rank: Some(pid),
-            early: Some(Early { until: started_ms + EARLY_MS, reader, log, is_closed: false }),
-            killed_before,
-            gauge: Some(Gauge::new(spec.limits.mem_mib, &held)),
-            ..Self::with(deadline, dir, spec, (None, None), None)?
-        };
-        shim.watch.adopt(first, started_ms);
-        shim.deadline.keep_in_memory();
-        shim.control.set_started_at(started_ms);
-        shim.ready(Phase::Started);
-        Ok(shim)
-    }
-
-    /// Returns when the rank has ended. With its outcome, if nothing is left of it in this process or below.
-    pub(super) fn run(mut self) -> io::Result<Option<Outcome>> {
+    pub(super) fn run(mut self) -> io::Result<()> {
         loop {
             self.take_signals()?;
             if let Some(limit_ms) = self.control.limit() {
@@ -211,7 +158,7 @@ impl Shim {
                 self.step(seen)?;
             }
             let Some(mut at) = self.watch.next_wake() else {
-                return Ok(self.well_ended.filter(|_| self.backstop.is_some_and(Backstop::join)));
+                return Ok(());
             };
             self.set_alarm(at);
             self.saving.take_if(|saving| !self.watch.is_in_grace() || !saving.goes_on());
@@ -298,7 +245,11 @@ impl Shim {
             true => {
                 self.start_on_terminal(&held).map(|(starting, session)| (starting, Writer::Terminal(Box::new(session))))
             }
-            false => self.start_on_pipes(&held).map(|(starting, sources)| (starting, Writer::Pipes(sources))),
+            false => {
+                let late = late_environment(&self.dir);
+                rank::start(&self.spec, &held, late, self.input.take(), self.container.as_ref(), &self.deadline)
+                    .map(|(starting, sources)| (starting, Writer::Pipes(sources)))
+            }
         };
         let (starting, writer) = match started {
             Ok(started) => started,
@@ -307,15 +258,10 @@ impl Shim {
         self.gauge = Some(gauge);
         self.rank = Some(starting.pid);
         self.starting = Some(starting);
-        match Backstop::start(self.deadline.clone(), self.spec.containment.clone()) {
-            Ok(backstop) => self.backstop = Some(backstop),
-            Err(error) => {
-                contain::kill_all(&self.spec.containment, self.rank);
-                return self.fail(Failure::of_node(format!("a thread for its deadline: {error}")));
-            }
+        if let Err(error) = self.deadline.enforce(self.spec.containment.clone()) {
+            contain::kill_all(&self.spec.containment, self.rank);
+            return self.fail(Failure::of_node(format!("a thread for its deadline: {error}")));
         }
-        // It may wait for the disk, so the thread comes first.
-        self.deadline.keep_in_memory();
         match writer {
             Writer::Pipes(Sources { log: reader, files: None }) => {
                 file_size::raise();
@@ -370,18 +316,6 @@ impl Shim {
         Ok(())
     }
 
-    fn start_on_pipes(&mut self, held: &[Group]) -> Result<(Starting, Sources), Failure> {
-        let late = late_environment(&self.dir);
-        let deadline = self.deadline.at();
-        if late.is_empty()
-            && direct::suits(&self.spec, deadline)
-            && let Some(started) = direct::start(&self.spec, held, deadline)
-        {
-            return Ok(started);
-        }
-        rank::start(&self.spec, held, late, self.input.take(), self.container.as_ref(), &self.deadline)
-    }
-
     fn start_on_terminal(&self, held: &[Group]) -> Result<(Starting, Session), Failure> {
         let open = || -> io::Result<(Session, OwnedFd)> {
             let listener = steps::link::open(&self.dir, &steps::name_of(0))?;
@@ -401,9 +335,9 @@ impl Shim {
         match starting.answer(&self.spec) {
             Answer::NotYet => Ok(()),
             Answer::Runs => {
+                self.starting = None;
                 self.control.set_started_at(boot_ms());
                 self.ready(Phase::Started);
-                self.starting = None;
                 self.step(Seen::Started)
             }
             Answer::Failed(failure) => self.fail(failure),
@@ -447,10 +381,8 @@ impl Shim {
     /// outcome in the control page. There are no retries if the directory was removed. An outcome held in the page
     /// counts as success, so that the other ranks of the namespace go on.
     fn finish(&mut self, outcome: Outcome) -> io::Result<()> {
-        let mut is_well = matches!(outcome, Outcome::Exited { cause: Cause::Own, .. });
-        self.backstop.iter().filter(|_| is_well).for_each(Backstop::dismiss);
-        if let Some(Early { reader, mut log, .. }) = self.early.take() {
-            output::copy_rest(&reader, &mut log);
+        if let Some(Early { reader, log, .. }) = self.early.take() {
+            output::copy_rest(&reader, log);
         }
         let (outcome, last_line) = self.measured(outcome);
         contain::dissolve(&self.spec.containment);
@@ -466,10 +398,10 @@ impl Shim {
             };
             let _ = note.send(last_line.clone().unwrap_or_default() + cut_short);
             drop(note);
-            is_well &= files.finish(OUTPUT_ENDS);
+            files.finish(OUTPUT_ENDS);
         }
         if let Some(output) = self.output.take() {
-            is_well &= output.finish(OUTPUT_ENDS);
+            output.finish(OUTPUT_ENDS);
             last_line.iter().for_each(|line| self.note(line));
         }
         let is_own = matches!(&outcome, Outcome::Exited { cause: Cause::Own, used, .. } if !used.out_of_memory);
@@ -484,7 +416,6 @@ impl Shim {
             std::thread::sleep(RECORD_RETRY);
         }
         self.ready(Phase::Ended);
-        self.well_ended = Some(outcome).filter(|_| is_well && self.control.held().is_none());
         Ok(())
     }
 
@@ -524,15 +455,14 @@ impl Shim {
     fn reap(&mut self) -> io::Result<Vec<Seen>> {
         let mut seen = Vec::new();
         loop {
-            let (pid, exit, used) = match reap()? {
-                Reaped::Ended(pid, exit, used) => (pid, exit, used),
+            let (pid, exit) = match reap()? {
+                Reaped::Ended(pid, exit) => (pid, exit),
                 Reaped::NoneYet => return Ok(seen),
                 Reaped::AllGone => {
                     seen.push(Seen::AllGone);
                     return Ok(seen);
                 }
             };
-            self.gauge.iter_mut().for_each(|gauge| gauge.count(used));
             self.steps.ended(pid);
             if Some(pid) == self.rank {
                 // The process may have reported just before its end that it could not become the command.
@@ -576,8 +506,7 @@ impl Shim {
             PollFd::from_borrowed_fd(self.signals.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(self.timer.as_fd(), PollFlags::IN),
         ];
-        let answer = self.starting.as_ref().and_then(Starting::awaited);
-        fds.extend(answer.map(|answer| PollFd::from_borrowed_fd(answer, PollFlags::IN)));
+        fds.extend(self.starting.iter().map(|starting| PollFd::new(starting, PollFlags::IN)));
         let open = self.early.iter().filter(|early| !early.is_closed);
         fds.extend(open.map(|early| PollFd::new(&early.reader, PollFlags::IN)));
         if self.takes_steps() {

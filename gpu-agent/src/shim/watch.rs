@@ -118,11 +118,6 @@ impl Watch {
         self.limit_ms = limit_ms;
     }
 
-    /// Begins with a rank whose command runs since then.
-    pub fn adopt(&mut self, deadline: u64, started_at: u64) {
-        (self.stage, self.deadline, self.started_at) = (Stage::Running, deadline, Some(started_at));
-    }
-
     /// When the rank's command began to run.
     pub fn started_at(&self) -> Option<u64> {
         self.started_at

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
-use gpu_agent::shim::record::{Ended, Outcome};
+use gpu_agent::shim::record::{Cause, Ended, Outcome};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use proto::v1::{Attached, DesiredLease, JobBody, LaunchFailed, report_item::What};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -124,18 +124,11 @@ async fn a_start_that_no_signal_ends_runs_nothing_after_its_lease() {
     until("its process looks for the program", || dead.take()).await;
     site.kill_agent();
     tokio::time::sleep(Duration::from_millis(TTL_MS + 500)).await;
-    // On a busy machine the request may be that of the fork, which follows a direct start that hangs.
-    let stands_still =
-        std::fs::read_to_string(format!("/proc/{}/stat", site.shim(305, 0).number)).unwrap().contains(") D ");
     drop(dead);
     until("its end is on record", || Ended::read(&dir).is_ok_and(|ended| ended.is_some())).await;
     assert_eq!(site.log(305, 0), "");
     let outcome = Ended::read(&dir).unwrap().unwrap().outcome;
-    assert_eq!(
-        matches!(&outcome, Outcome::LaunchFailed { why, .. } if why.contains("hung")),
-        stands_still,
-        "{outcome:?}"
-    );
+    assert!(matches!(outcome, Outcome::Exited { cause: Cause::LeaseEnd, .. }), "{outcome:?}");
 }
 
 async fn a_directory_that_does_not_answer_is_the_jobs_fault() {

@@ -5,7 +5,6 @@
 mod attach;
 mod attached;
 mod basics;
-mod brief;
 mod commands;
 mod containers;
 mod disks;
@@ -27,8 +26,8 @@ mod released;
 mod shared;
 mod site;
 mod starts;
-mod staying;
 mod steps;
+mod successive;
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -77,8 +76,7 @@ fn main() -> ExitCode {
         hindered::TESTS,
         shared::TESTS,
         starts::TESTS,
-        staying::TESTS,
-        brief::TESTS,
+        successive::TESTS,
         commands::TESTS,
         left::TESTS,
         neighbours::TESTS,

@@ -21,8 +21,7 @@ use crate::agent::admission::{self, Admission};
 use crate::agent::arrivals::Arrivals;
 use crate::agent::attach::{Site, attach_all, catch_up, look_again};
 use crate::agent::attempts::Attempts;
-use crate::agent::briefs::Briefs;
-use crate::agent::caretaker::{Caretaker, Disk, Settled};
+use crate::agent::caretaker::{Caretaker, Disk};
 use crate::agent::conditions::Conditions;
 use crate::agent::containers::{self, Containers, Programs};
 use crate::agent::core::{Core, Event};
@@ -53,7 +52,6 @@ use crate::agent::renewal::Renewal;
 use crate::agent::retention::Steady;
 use crate::agent::session::{PATIENCE, Troubles};
 use crate::agent::shims::Shims;
-use crate::agent::staying::Staying;
 use crate::agent::turnover::Turnover;
 use crate::agent::undying::Undying;
 use crate::agent::writer::{self, Writer};
@@ -121,7 +119,7 @@ impl Agent {
         let cluster = Arc::new(Mutex::new(joined.cluster.clone()));
         let inputs = Inputs::new(attempts.clone(), CLIENT_COMES);
         let named = (&*machine.name, tls.is_some());
-        let (forker, staying) = (Forker::new(&options.shim), Staying::new(lane.handle.clone()));
+        let forker = Forker::new(&options.shim);
         let needs = Needs::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), forker.clone());
         if let Err(error) = program::link(&program::dir_beside(attempts.root())) {
             tracing::warn!(%error, "no link to this program was made: jobs find ares only if their PATH has it");
@@ -208,7 +206,6 @@ impl Agent {
             accounts,
             needs,
             forker,
-            staying,
             access,
             unreached: Unreached::default(),
             containers,
@@ -251,7 +248,7 @@ impl Agent {
         self.disk.tell(self.gpu_signal.clone());
         self.files.tell(self.gpu_signal.clone());
         let (ended, over) = blocking::channel();
-        let _ = ended.send(settled.into_iter().map(|token| Settled { token, job_id: None }).collect());
+        let _ = ended.send(settled);
         let caretaker = Caretaker::new(
             &self.identity.dir,
             Writer { steady: Steady::of(&boot), machine: facts.name.clone(), address: facts.address.clone() },
@@ -280,7 +277,6 @@ impl Agent {
             refusal: self.no_jobs.as_ref().map(|no_jobs| no_jobs.why.clone()),
             access: self.access.clone(),
             forker: self.forker.clone(),
-            staying: self.staying.clone(),
             containment,
             containers: containers::dir_of(&self.identity.dir),
             enforced,
@@ -295,7 +291,6 @@ impl Agent {
             fence,
             attempts,
             inputs,
-            briefs: Briefs::new(arrivals.clone()),
             arrivals,
             cpus,
             ports: self.ports.clone(),
@@ -410,7 +405,7 @@ impl Directory {
         let found = if identity.is_put_back { Found::Damaged } else { found };
         let attempts = Attempts::open(&identity.dir).map_err(Error::io("attempts' directory"))?;
         if let Err(error) = journals::restore(&attempts, &fence.content) {
-            tracing::error!(%error, "the journals of ends were not read back: tasks that ended just before a power cut may count as lost");
+            tracing::error!(%error, "the exit journals of release 0.2.0 could not be replayed: tasks that ended just before a power cut may count as lost");
         }
         let alive = options.shim.first().map(|shim| alive_in(&identity.dir, Path::new(shim))).unwrap_or_default();
         let found =

@@ -21,10 +21,9 @@ use super::ending::Ending;
 use super::session::{LAST_WORDS, SOON, Session};
 use super::{link, name_of, terminal};
 use crate::discovery::amd;
-use crate::shim::entry::Ends;
 use crate::shim::inside::Container;
 use crate::shim::order::{take_stdin, take_stdout};
-use crate::shim::rank::{self, Answer, Failure, Starting};
+use crate::shim::rank::{self, Answer, Ends, Failure, Starting};
 use crate::shim::reap::{Reaped, reap};
 use crate::shim::record::{Attached, Containment, Exit, Spec, User};
 use crate::shim::{contain, output};
@@ -231,7 +230,7 @@ impl<'a> Running<'a> {
                 break;
             }
             let mut others = vec![self.signals.as_fd()];
-            others.extend(self.starting.as_ref().and_then(Starting::awaited));
+            others.extend(self.starting.iter().map(AsFd::as_fd));
             session.turn(&others, self.wait());
         }
         let exit = self.exit.map(|(exit, _)| v1::Exit { code: exit.code, signal: u32::from(exit.signal) });
@@ -287,7 +286,7 @@ impl<'a> Running<'a> {
     fn reap(&mut self) -> bool {
         loop {
             match reap() {
-                Ok(Reaped::Ended(pid, exit, _)) if pid == self.command => {
+                Ok(Reaped::Ended(pid, exit)) if pid == self.command => {
                     self.look_at_start();
                     self.exit = Some((exit, Instant::now()));
                 }

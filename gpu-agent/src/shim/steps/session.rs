@@ -387,7 +387,7 @@ impl Session {
         while !self.is_heard() && self.caller.is_some() && began.elapsed() < LAST_WORDS {
             self.turn(&[], SOON);
         }
-        self.log.take().iter_mut().for_each(Log::close);
+        self.log.take().into_iter().for_each(Log::close);
     }
 
     fn leader(&self) -> Option<Pid> {
