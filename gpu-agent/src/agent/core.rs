@@ -309,6 +309,11 @@ impl Core {
                     part.contain(container);
                 }
             }
+            Event::PortChosen { token, port } => {
+                if let Some(part) = self.parts.get_mut(&token) {
+                    part.port = port;
+                }
+            }
             Event::Launched { token, port, ranks } => {
                 if let Some(part) = self.parts.get_mut(&token) {
                     part.port = port;

@@ -73,6 +73,11 @@ pub enum Event {
         token: u64,
         container: Container,
     },
+    /// MASTER_PORT of an attempt whose shims are about to start. Their events may overtake [`Event::Launched`].
+    PortChosen {
+        token: u64,
+        port: u32,
+    },
     /// The result of a launch: one state per rank, and the port chosen for MASTER_PORT (0 = none).
     Launched {
         token: u64,

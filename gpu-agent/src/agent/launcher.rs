@@ -352,6 +352,7 @@ impl Launcher {
             self.runtime.spawn(self.inputs.clone().close_unclaimed(token));
         }
         self.ports_of.insert(token, port);
+        let _ = self.events.send(Event::PortChosen { token, port });
         let attempt = Ordered { token, port, first_rank: lease.first_rank };
         self.arrivals.await_shims(attempt, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
         Ok(())

@@ -45,11 +45,8 @@ async fn a_one_rank_job_starts_ends_and_is_reported() {
     println!("    granted to exit reported: {} ms", began.elapsed().as_millis());
     assert_eq!(exits.len(), 1);
     assert_eq!((exits[0].exit.as_ref().unwrap().code, exits[0].cause.as_str()), (3, "OWN"));
-    leader.started(11).await;
+    assert!(leader.started(11).await >= 29_500);
     assert_eq!(site.log(11, 0), "hello\n");
-    // A rank that ends before its launch is reported has no port in the report.
-    leader.grant("n1", lease(12), &["sleep", "600"]);
-    assert!(leader.started(12).await >= 29_500);
     // The fence knows it for as long as the leader may ask.
     let again = leader.state().registrations.len();
     assert_eq!(again, 1);
