@@ -13,6 +13,7 @@ tests![
     a_job_writes_core_dumps_only_if_it_asks_for_them,
     a_job_hears_the_signals_that_its_agent_ignores,
     a_job_gets_no_file_that_its_agent_has_inherited,
+    a_job_keeps_transparent_huge_pages,
 ];
 
 async fn a_limit_on_files_ends_no_job_and_its_log_names_it() {
@@ -94,5 +95,25 @@ async fn a_job_gets_no_file_that_its_agent_has_inherited() {
         leader.exits(token).await;
         let log = site.log(token, 0);
         assert!(log.matches("/77* ").count() == 2 && log.ends_with("/2\n"), "{log}");
+    }
+}
+
+/// An allocator that sets PR_SET_THP_DISABLE would pass it on to every job.
+async fn a_job_keeps_transparent_huge_pages() {
+    // This process has the agent's allocator, so the reference is the program that started the tests.
+    let status = std::fs::read_to_string(format!("/proc/{}/status", crate::harness::caller_pid())).unwrap_or_default();
+    if !status.contains("THP_enabled:\t1") {
+        return eprintln!("SKIPPED: a_job_keeps_transparent_huge_pages: they are disabled here");
+    }
+    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    site.start(&leader.addr);
+    for (token, ranks) in [(630, 1), (631, 2)] {
+        leader.grant(
+            "n1",
+            proto::v1::DesiredLease { ranks, ..lease(token) },
+            &["grep", "THP_enabled", "/proc/self/status"],
+        );
+        leader.exits(token).await;
+        assert_eq!(site.log(token, 0), "THP_enabled:\t1\n");
     }
 }

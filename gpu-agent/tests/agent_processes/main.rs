@@ -11,6 +11,7 @@ mod disks;
 mod forker;
 mod frameworks;
 mod frozen;
+mod harness;
 mod health;
 mod held_up;
 mod hindered;
@@ -31,7 +32,6 @@ mod successive;
 
 use std::ffi::OsString;
 use std::future::Future;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -90,6 +90,13 @@ fn main() -> ExitCode {
         steps::TESTS,
     ]
     .concat();
+    if let [mode, wanted] = &args[..]
+        && mode == harness::RUN_ONE
+    {
+        let (_, test) = all.iter().chain(released::TESTS).find(|(name, _)| wanted == name).expect("a test's name");
+        test();
+        return ExitCode::SUCCESS;
+    }
     let flag = |flag: &str| args.iter().any(|arg| arg == flag);
     let (all, ignored) = match (flag("--ignored"), flag("--include-ignored")) {
         (true, _) => (released::TESTS.to_vec(), all.len()),
@@ -104,15 +111,9 @@ fn main() -> ExitCode {
         .into_iter()
         .filter(|(name, _)| filters.is_empty() || filters.iter().any(|filter| name.contains(filter.as_str())))
         .collect();
-    let (all_began, mut failed) = (Instant::now(), Vec::new());
-    for (name, test) in &chosen {
-        let began = Instant::now();
-        let ok = catch_unwind(AssertUnwindSafe(test)).is_ok();
-        println!("test {name} ... {} ({} ms)", if ok { "ok" } else { "FAILED" }, began.elapsed().as_millis());
-        if !ok {
-            failed.push(*name);
-        }
-    }
+    let all_began = Instant::now();
+    let failed = harness::run_all(&chosen);
+    failed.iter().for_each(|name| println!("failed: {name}"));
     // As other test programs say it: `.ci/run` reads it.
     let (word, passed) = (if failed.is_empty() { "ok" } else { "FAILED" }, chosen.len() - failed.len());
     let seconds = all_began.elapsed().as_secs_f64();

@@ -8,11 +8,11 @@ use crate::tests;
 
 tests![a_gpu_of_an_earlier_directorys_job_is_not_offered, simulated_gpus_are_used_side_by_side];
 
-/// Two agents that find the same GPUs.
+/// Two agents that find the same GPUs, which no concurrent test has.
 fn twins(extra: &[&str]) -> (Site, Site) {
     let site = || {
         let site = Site::with("n1", &["root", "gpus=sim:dgx1-v100"]).and(extra);
-        std::fs::write(site.dir.path().join("machine"), "00112233445566778899aabbccddeeff").unwrap();
+        std::fs::write(site.dir.path().join("machine"), format!("{:032x}", std::process::id())).unwrap();
         site
     };
     (site(), site())

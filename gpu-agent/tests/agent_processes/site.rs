@@ -216,7 +216,7 @@ pub fn is_alive(pid: i32) -> bool {
 
 /// A time to sleep that no other process of this machine sleeps.
 pub fn word(token: u64) -> String {
-    format!("3600.{}{token}", std::process::id())
+    format!("3600.{:07}{token}", std::process::id())
 }
 
 /// Processes of this machine with this word among their arguments.
