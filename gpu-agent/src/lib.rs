@@ -11,5 +11,7 @@ pub mod fenced_files;
 mod kernel_text;
 mod lock;
 pub mod shim;
+#[cfg(test)]
+mod testing;
 
 pub use agent::{Error, Left, Options, run};

@@ -229,6 +229,7 @@ fn last_line(output: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::wait_until;
 
     fn write(dir: &Path, name: &str, mode: u32, script: &str) {
         fs::create_dir_all(dir.join(name).parent().unwrap()).unwrap();
@@ -288,14 +289,15 @@ mod tests {
             &format!("sleep 600 & echo $! > {}; echo waits; wait", pid.display()),
         );
         let checks = Checks::of(dir.path(), "n1");
-        let soon = Instant::now() + Duration::from_millis(500);
         let program = dir.path().join("after.d/hangs");
-        let failure = checks.run_one(When::After, &program, &About::default(), soon).unwrap_err();
-        assert!(failure.why.contains("did not end within"), "{failure:?}");
+        // On a busy machine the timeout may come before the check has started its child.
+        wait_until("the check has started a child", || {
+            let soon = Instant::now() + Duration::from_millis(500);
+            let failure = checks.run_one(When::After, &program, &About::default(), soon).unwrap_err();
+            assert!(failure.why.contains("did not end within"), "{failure:?}");
+            fs::metadata(&pid).is_ok_and(|file| file.len() > 0)
+        });
         let left = format!("/proc/{}/cmdline", fs::read_to_string(pid).unwrap().trim());
-        let began = Instant::now();
-        while fs::read(&left).is_ok_and(|line| !line.is_empty()) {
-            assert!(began.elapsed() < Duration::from_secs(10), "it runs on");
-        }
+        wait_until("the child is dead", || fs::read(&left).unwrap_or_default().is_empty());
     }
 }

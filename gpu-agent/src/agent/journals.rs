@@ -101,13 +101,13 @@ fn parse(bytes: &[u8]) -> Vec<Entry> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
 
     use proptest::prelude::*;
 
     use super::*;
     use crate::agent::fence::Live;
     use crate::shim::record::{Cause, Exit, Used};
+    use crate::testing::wait_until;
 
     /// Written by release 0.2.0, for tokens 4, 5 and 7.
     const JOURNAL: &[u8] = include_bytes!("../../tests/fixtures/exit-journal-0.2.0");
@@ -161,12 +161,7 @@ mod tests {
         assert!(is_kept(&[5, 7]));
         flock(&shim, FlockOperation::Unlock).unwrap();
         assert!(is_kept(&[7]) && cgroup.exists());
-        // A fork in another test may inherit the last call's lock for a moment.
-        let began = Instant::now();
-        while is_kept(&[5, 7]) {
-            assert!(began.elapsed() < Duration::from_secs(60));
-            std::thread::sleep(Duration::from_millis(10));
-        }
+        wait_until("it is removed", || !is_kept(&[5, 7]));
         assert!(!cgroup.exists() && !path.parent().unwrap().exists());
     }
 

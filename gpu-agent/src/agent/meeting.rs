@@ -107,6 +107,7 @@ impl Unreached {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::wait_until;
 
     #[tokio::test]
     async fn the_port_is_free_once_all_have_come() {
@@ -122,7 +123,7 @@ mod tests {
         // Without SO_REUSEADDR, as a job may bind it.
         let socket =
             rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::STREAM, None).unwrap();
-        rustix::net::bind(&socket, &address).unwrap();
+        wait_until("the port is free", || rustix::net::bind(&socket, &address).is_ok());
         assert_eq!(reach(&master, false).await, Ok(()), "the machine answers");
         assert!(reach(&master, true).await.unwrap_err().starts_with(&format!("at {master}: ")));
     }
@@ -143,11 +144,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_port_that_is_refused_for_a_moment_is_tried_again() {
-        let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = socket.local_addr().unwrap();
         let master = address.to_string();
         let open = async {
             tokio::time::sleep(AGAIN * 3).await;
-            receive(std::net::TcpListener::bind(address).unwrap(), 1).await;
+            receive(socket.listen(1).unwrap().into_std().unwrap(), 1).await;
         };
         let (reached, ()) = tokio::join!(reach(&master, true), open);
         assert_eq!(reached, Ok(()));

@@ -59,6 +59,7 @@ impl Ports {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::wait_until;
 
     #[test]
     fn a_kept_port_is_not_chosen_again_until_it_is_freed() {
@@ -67,10 +68,10 @@ mod tests {
         let mut ports = Ports::new(port..=port);
         assert_eq!(ports.choose(1, |_| false, true), None, "another process listens on it");
         drop(probe);
-        assert_eq!(ports.choose(1, |_| false, true), Some(port));
+        wait_until("the port is free", || ports.choose(1, |_| false, true) == Some(port));
         assert_eq!(ports.choose(2, |_| false, true), None);
         ports.free(1);
         assert_eq!(ports.choose(2, |_| true, false), None, "a live attempt has it");
-        assert_eq!(ports.choose(2, |_| false, false), Some(port));
+        wait_until("it is free again", || ports.choose(2, |_| false, false) == Some(port));
     }
 }

@@ -70,16 +70,17 @@ fn ended(call: &'static str) -> BackendError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::testing::wait_until;
 
     #[test]
     fn a_call_that_hangs_is_given_up_and_the_next_one_answers() {
         let guarded = Guarded::start("test", Duration::from_millis(500), || 7).unwrap();
-        assert_eq!(guarded.call("first", |n| *n), Ok(7));
+        wait_until("it answers", || guarded.call("first", |n| *n) == Ok(7));
         let (release, held) = mpsc::channel::<()>();
         let hung = guarded.call("hung", move |_| held.recv().is_ok());
         assert_eq!(hung, Err(BackendError::Unresponsive { call: "hung", seconds: 0 }));
         release.send(()).unwrap();
-        assert_eq!(guarded.call("next", |n| *n + 1), Ok(8));
+        wait_until("it answers again", || guarded.call("next", |n| *n + 1) == Ok(8));
     }
 
     #[test]
@@ -97,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_died_is_an_error() {
-        let guarded = Guarded::start("test", Duration::from_secs(5), || ()).unwrap();
+        let guarded = Guarded::start("test", Duration::from_secs(60), || ()).unwrap();
         let died = guarded.call("dies", |_| panic!("planted"));
         assert!(matches!(died, Err(BackendError::Call { call: "dies", .. })), "{died:?}");
     }

@@ -151,22 +151,20 @@ mod tests {
     use std::fs;
     use std::os::unix::process::CommandExt;
     use std::path::Path;
-    use std::process::Command;
+    use std::process::{Command, Stdio};
 
     use super::*;
+    use crate::testing::{command_with_default_signals, wait_until};
 
     const GRACE: Duration = Duration::from_secs(8);
     const TERM: Signal = Signal::SIGTERM;
 
     /// The exit code of a command that is stopped once it is ready; `None` = the signal ended it.
     fn stopped(command: &[&str], grace: Duration, is_ready: impl Fn(i32) -> bool) -> Option<i32> {
-        let mut rank = Command::new(command[0]).args(&command[1..]).process_group(0).spawn().unwrap();
+        let mut rank = command_with_default_signals(command[0]).args(&command[1..]).process_group(0).spawn().unwrap();
         let pid = rank.id() as i32;
-        while !is_ready(pid) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        // Until it waits, too.
-        std::thread::sleep(Duration::from_millis(50));
+        wait_until("it is ready", || is_ready(pid));
+        wait_until("all its processes wait", || is_asleep(pid) && descendants(pid).into_iter().all(is_asleep));
         let began = Instant::now();
         let mut saving = Saving::begin(Pid::from_raw(pid), TERM, grace);
         loop {
@@ -177,6 +175,10 @@ mod tests {
             saving.take_if(|saving| !saving.goes_on());
             std::thread::sleep(Duration::from_millis(LOOK_MS));
         }
+    }
+
+    fn is_asleep(pid: i32) -> bool {
+        fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| stat.contains(") S "))
     }
 
     fn sleeps(rank: i32) -> bool {
@@ -269,9 +271,10 @@ while True:
 
     #[test]
     fn a_program_that_only_noted_the_signal_goes_on_before_all_are_killed() {
-        let mut shell = Command::new("sh").args(["-c", "sleep 0.4; exit 0"]).spawn().unwrap();
-        std::thread::sleep(Duration::from_millis(200));
-        let is_seen = Process::read(shell.id() as i32).is_some_and(|shell| shell.waits_for_end());
+        let mut shell = Command::new("sh").args(["-c", "cat; exit 0"]).stdin(Stdio::piped()).spawn().unwrap();
+        let pid = shell.id() as i32;
+        wait_until("it waits for its child", || !descendants(pid).is_empty() && is_asleep(pid));
+        let is_seen = Process::read(pid).is_some_and(|shell| shell.waits_for_end());
         shell.wait().unwrap();
         if !is_seen {
             eprintln!(

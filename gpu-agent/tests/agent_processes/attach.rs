@@ -8,7 +8,7 @@ use gpu_agent::shim::control::Control;
 use proto::v1::{DesiredLease, report_item::What};
 
 use crate::leader::{Leader, lease, said};
-use crate::site::{Site, is_alive, own_cgroup, read_log, signal, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, Site, is_alive, own_cgroup, read_log, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -63,6 +63,9 @@ async fn run(site: &mut Site, leader: &Leader, lease: DesiredLease, rest: &str) 
     leader.grant(&site.name.clone(), lease, &argv);
     leader.started(token).await;
     site.until_log(token, 0, |log| log.contains("up")).await;
+    if rest.ends_with(&word(token)) {
+        until("it sleeps", || !with_argument(&word(token)).is_empty()).await;
+    }
 }
 
 async fn an_agent_killed_and_restarted_attaches_again_and_nothing_runs_twice() {
@@ -159,8 +162,9 @@ async fn a_machine_promises_no_more_than_what_holds_its_oldest_job() {
 async fn an_end_while_the_agent_was_away_is_finished_at_the_next_registration() {
     let leader = Leader::start().await;
     let mut site = Site::new("n1");
-    run(&mut site, &leader, lease(102), "sleep 0.5; exit 7").await;
+    run(&mut site, &leader, lease(102), &format!("{AWAIT_RELEASE}; exit 7")).await;
     site.kill_agent();
+    site.release(102);
     until("the exit record", || site.rank_dir(102, 0).join("exit").exists()).await;
     site.start(&leader.addr);
     let registered = leader.registered(2).await;
@@ -176,9 +180,10 @@ async fn an_end_while_the_agent_was_away_is_finished_at_the_next_registration() 
 async fn an_end_outlives_a_directory_that_was_put_back_from_a_copy() {
     let leader = Leader::start().await;
     let mut site = Site::new("n1");
-    run(&mut site, &leader, lease(131), "sleep 0.5; exit 7").await;
+    run(&mut site, &leader, lease(131), &format!("{AWAIT_RELEASE}; exit 7")).await;
     let shim = site.shim(131, 0);
     site.kill_agent();
+    site.release(131);
     until("the job's end", || !shim.is_alive()).await;
     let (dir, old) = (site.dir.path(), site.dir.path().with_extension("old"));
     std::fs::rename(dir, &old).unwrap();

@@ -79,8 +79,8 @@ async fn output_is_followed_from_the_agents_own_port() {
     let mut site = Site::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
-    leader.grant("n1", lease(13), &["sh", "-c", "echo one; sleep 0.3; echo two >&2; sleep 0.3; printf three"]);
     let began = Instant::now();
+    leader.grant("n1", lease(13), &["sh", "-c", "echo one; sleep 0.3; echo two >&2; sleep 0.3; printf three"]);
     assert_eq!(follow(&address, 13, 0).await, "one\ntwo\nthree");
     assert!(began.elapsed() > Duration::from_millis(500), "it was followed while it ran");
     let gone = v1::agent_logs_client::AgentLogsClient::connect(format!("http://{address}")).await.unwrap();
@@ -261,7 +261,7 @@ async fn output_stays_by_its_age_and_what_went_is_never_started_again() {
     let mut site = site.and(&["keep=1500"]);
     site.start(&leader.addr);
     leader.registered(2).await;
-    leader.grant("n1", lease(56), &["sleep", "4"]);
+    leader.grant("n1", lease(56), &["sleep", "600"]);
     leader.started(56).await;
     crate::site::until("old attempts are removed", || (51..=55).all(|token| !site.rank_dir(token, 0).exists())).await;
     assert!(site.rank_dir(56, 0).exists(), "it runs");

@@ -6,6 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
+use gpu_agent::shim::contain::descendants;
 use gpu_agent::shim::record::{Cause, Ended, Outcome};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use proto::v1::{Attached, DesiredLease, JobBody, LaunchFailed, report_item::What};
@@ -108,6 +109,13 @@ async fn a_start_that_hangs_costs_its_neighbours_nothing() {
     leader.exits(301).await;
 }
 
+fn is_killed(pid: i32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let pending = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("ShdPnd:\t")?, 16).ok());
+    // The kernel queues no further signals for a process that SIGTERM has already doomed.
+    pending.is_some_and(|mask| mask & ((1 << (nix::libc::SIGKILL - 1)) | (1 << (nix::libc::SIGTERM - 1))) != 0)
+}
+
 /// The job may have started on another machine by then.
 async fn a_start_that_no_signal_ends_runs_nothing_after_its_lease() {
     const TTL_MS: u64 = 4_000;
@@ -123,7 +131,9 @@ async fn a_start_that_no_signal_ends_runs_nothing_after_its_lease() {
     until("its shim is there", || dir.join("pid").exists()).await;
     until("its process looks for the program", || dead.take()).await;
     site.kill_agent();
-    tokio::time::sleep(Duration::from_millis(TTL_MS + 500)).await;
+    tokio::time::sleep(Duration::from_millis(TTL_MS)).await;
+    let shim = site.shim(305, 0).number;
+    until("its process has a fatal signal pending", || descendants(shim).into_iter().any(is_killed)).await;
     drop(dead);
     until("its end is on record", || Ended::read(&dir).is_ok_and(|ended| ended.is_some())).await;
     assert_eq!(site.log(305, 0), "");

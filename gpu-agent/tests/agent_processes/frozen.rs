@@ -7,7 +7,7 @@ use std::time::Duration;
 use proto::v1::{DesiredLease, GpuHealthFact};
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, follow, until, with_argument, word};
+use crate::site::{Site, follow, has_status, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -167,11 +167,15 @@ async fn a_killed_process_that_hangs_in_the_kernel_is_told() {
     let mut site = Site::new("n1");
     site.start(&leader.addr);
     let script = format!("while :; do echo x >> {}; sleep 0.01; done", disk.dir().join("file").display());
-    leader.grant("n1", lease(309), &["sh", "-c", &script]);
+    leader.grant("n1", lease(309), &["sh", "-c", &script, &word(309)]);
     leader.started(309).await;
     until("it writes", || disk.dir().join("file").exists()).await;
     let frozen = disk.freeze().unwrap();
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    // A shell is also in state D during a vfork, but then it has a child.
+    let is_childless = |pid| std::fs::read(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default().is_empty();
+    let hangs =
+        || matches!(with_argument(&word(309))[..], [shell] if has_status(shell, "State:\tD") && is_childless(shell));
+    until("its write hangs", hangs).await;
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
     let remark = leader.until("a remark", |state| Some(state.remark.clone()).filter(|it| !it.is_empty())).await;
     assert!(remark.starts_with("job 309 can't end: its process sh"), "{remark}");

@@ -9,7 +9,7 @@ use proto::v1::{DesiredLease, GpuFacts, GpuHealthFact, JobBody};
 use crate::basics::say;
 use crate::leader::{Leader, State, lease};
 use crate::limits::consumed;
-use crate::site::{Site, until};
+use crate::site::{AWAIT_RELEASE, Site, until};
 use crate::tests;
 
 tests![
@@ -112,9 +112,10 @@ async fn a_late_report_does_not_undo_a_newer_one() {
 async fn a_gpu_on_which_something_is_left_takes_no_job() {
     let leader = Leader::start().await;
     let (site, gpus) = machine(&leader, &[]).await;
-    leader.grant("n1", on(&gpus[1], 711), &["sleep", "0.3"]);
+    leader.grant("n1", on(&gpus[1], 711), &["sh", "-c", AWAIT_RELEASE]);
     leader.started(711).await;
     say(&site, &format!(r#"{{"do":"dirty","gpu":1,"mib":900,"pid":{}}}"#, std::process::id()));
+    site.release(711);
     leader.exits(711).await;
     // It waits for the driver, which does not free it.
     leader.grant("n1", on(&gpus[1], 712), &["true"]);

@@ -85,8 +85,10 @@ async fn ranks_that_do_not_reach_the_first_one_do_not_start() {
     let half = DesiredLease { world_size: 2, nodes: 2, node_rank: 1, first_rank: 1, go: false, ..lease(821) };
     leader.grant("gpu2", half, &["echo", "ran"]);
     leader.until("Prepared", |state| said(state, 821).next().cloned()).await;
-    // Nothing listens there.
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    // Bound, so that no other test gets the port, but not listening.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let port = closed.local_addr().unwrap().port();
     leader.change("gpu2", |leases| {
         leases[0].go = true;
         leases[0].master_addr = "127.0.0.1".into();

@@ -2,11 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use gpu_agent::clock::boot_ms;
+use gpu_agent::shim::control::Control;
+use gpu_agent::shim::record::{self, Cause, Ended, Outcome};
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::v1::{DesiredLease, IdentifyRequest};
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, signal, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, Site, has_status, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -48,17 +51,34 @@ async fn deaf(site: &mut Site, leader: &Leader, lease: DesiredLease) -> String {
     word
 }
 
-/// From the agent's last sign of life to the last process' end.
-async fn dies_in_time(site: &Site, token: u64, word: &str, silent: Instant) {
-    until("the job is dead", || with_argument(word).is_empty()).await;
-    let after = silent.elapsed();
-    println!("    dead {} ms after the silence began (ttl {TTL} ms)", after.as_millis());
-    // Deadline = send time of the last acknowledged heartbeat + ttl; heartbeats go out every 200 ms here.
-    assert!(after >= Duration::from_millis(TTL - 1_000), "killed too early: {after:?}");
-    assert!(after <= Duration::from_millis(TTL + 300), "outlived its lease: {after:?}");
-    until("the exit record", || site.rank_dir(token, 0).join("exit").exists()).await;
-    let record = std::fs::read_to_string(site.rank_dir(token, 0).join("exit")).unwrap();
-    assert!(record.contains("LeaseEnd"), "{record}");
+/// When and why the rank exited. The shim's timestamp excludes the delays of the disk, the agent and the test.
+async fn recorded_exit(site: &Site, token: u64) -> (u64, Cause) {
+    let dir = site.rank_dir(token, 0);
+    until("the exit record", || dir.join(record::EXIT).exists()).await;
+    match Ended::read(&dir).unwrap().unwrap().outcome {
+        Outcome::Exited { at, cause, .. } => (at, cause),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn control(site: &Site, token: u64) -> Control {
+    Control::open(&site.rank_dir(token, 0).join(record::CONTROL)).unwrap()
+}
+
+/// Waits until the lease has been extended to at least a whole TTL from now.
+async fn renewed(site: &Site, token: u64) {
+    let (control, now) = (control(site, token), boot_ms());
+    until("the lease is renewed", || control.deadline() >= now + TTL).await;
+}
+
+/// Call it once the agent has fallen silent.
+async fn dies_in_time(site: &Site, token: u64, word: &str) {
+    let silent = boot_ms();
+    let (at, cause) = recorded_exit(site, token).await;
+    assert_eq!((cause, with_argument(word)), (Cause::LeaseEnd, vec![]));
+    let deadline = control(site, token).deadline();
+    assert!(at >= deadline, "killed {} ms early", deadline - at);
+    assert!(at <= silent + TTL + 300, "outlived its lease: killed after {} ms", at - silent);
 }
 
 async fn the_deadline_kills_the_job_although_the_agent_is_stopped() {
@@ -68,7 +88,7 @@ async fn the_deadline_kills_the_job_although_the_agent_is_stopped() {
     tokio::time::sleep(Duration::from_millis(2 * TTL)).await;
     assert!(!with_argument(&word).is_empty(), "heartbeats keep it alive past its ttl");
     signal(site.agent_pid(), "STOP");
-    dies_in_time(&site, 201, &word, Instant::now()).await;
+    dies_in_time(&site, 201, &word).await;
     signal(site.agent_pid(), "CONT");
     let exits = leader.exits(201).await;
     assert_eq!((exits[0].exit.as_ref().unwrap().signal, exits[0].cause.as_str()), (9, "LEASE_END"));
@@ -78,9 +98,9 @@ async fn the_deadline_kills_the_job_although_the_agent_is_dead() {
     let leader = Leader::start().await;
     let mut site = Site::new("n1");
     let word = deaf(&mut site, &leader, short(202)).await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    renewed(&site, 202).await;
     site.kill_agent();
-    dies_in_time(&site, 202, &word, Instant::now()).await;
+    dies_in_time(&site, 202, &word).await;
 }
 
 async fn a_job_that_heeds_sigterm_ends_a_grace_before_its_deadline() {
@@ -90,12 +110,11 @@ async fn a_job_that_heeds_sigterm_ends_a_grace_before_its_deadline() {
     let script = "trap 'echo saved; exit 4' TERM; echo up; while true; do sleep 0.05; done";
     leader.grant("n1", short(203), &["sh", "-c", script]);
     site.until_log(203, 0, |log| log.contains("up")).await;
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    renewed(&site, 203).await;
     leader.state().muted = true;
-    let silent = Instant::now();
     let exits = leader.exits(203).await;
     assert_eq!((exits[0].exit.as_ref().unwrap().code, exits[0].cause.as_str()), (4, "LEASE_END"));
-    assert!(silent.elapsed() < Duration::from_millis(TTL));
+    assert!(recorded_exit(&site, 203).await.0 < control(&site, 203).deadline());
     assert!(site.log(203, 0).ends_with("saved\n"), "{}", site.log(203, 0));
 }
 
@@ -103,12 +122,12 @@ async fn a_stop_is_a_signal_and_after_the_grace_a_kill() {
     let leader = Leader::start().await;
     let mut site = Site::new("n1");
     let word = deaf(&mut site, &leader, DesiredLease { kill_grace_ms: 600, ..lease(204) }).await;
-    let began = Instant::now();
+    let began = boot_ms();
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
     let exits = leader.exits(204).await;
-    let after = began.elapsed();
+    let after = recorded_exit(&site, 204).await.0 - began;
     assert_eq!((exits[0].exit.as_ref().unwrap().signal, exits[0].cause.as_str()), (9, "STOPPED"));
-    assert!(after >= Duration::from_millis(600) && after < Duration::from_millis(1_500), "{after:?}");
+    assert!((600..1_500).contains(&after), "{after} ms");
     assert!(with_argument(&word).is_empty());
 }
 
@@ -120,7 +139,7 @@ async fn what_a_rank_started_may_save_its_work_after_the_rank_died_of_the_signal
             lease.stop = "PREEMPTED".into();
             lease.checkpoint_signal = 15;
         }),
-        (215, |_| {}),
+        (215, |lease| lease.limit_ms = 1),
     ];
     let leader = Leader::start().await;
     let mut site = Site::new("n1");
@@ -128,8 +147,7 @@ async fn what_a_rank_started_may_save_its_work_after_the_rank_died_of_the_signal
     for (token, stop) in ways {
         let saver = "trap \"sleep 0.4; echo saved; exit 0\" TERM; echo up; while :; do sleep 0.02; done";
         let script = format!("sh -c '{saver}'; true");
-        let limit_ms = if token == 215 { 1_000 } else { 0 };
-        let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, limit_ms, ..lease(token) };
+        let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
         leader.grant("n1", asked, &["sh", "-c", &script]);
         site.until_log(token, 0, |log| log.contains("up")).await;
         leader.change("n1", |leases| leases.iter_mut().filter(|lease| lease.token == token).for_each(stop));
@@ -150,15 +168,14 @@ async fn a_script_saves_although_it_waits_for_a_program() {
             lease.stop = "PREEMPTED".into();
             lease.checkpoint_signal = 10;
         }),
-        (285, |_| {}),
+        (285, |lease| lease.limit_ms = 1),
     ];
     let leader = Leader::start().await;
     let mut site = Site::new("n1");
     site.start(&leader.addr);
     for (token, stop) in ways {
         let script = format!("trap 'echo saved; exit 4' TERM USR1; echo up; sleep {}; echo next", word(token));
-        let limit_ms = if token == 285 { 1_000 } else { 0 };
-        let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, limit_ms, ..lease(token) };
+        let asked = DesiredLease { kill_grace_ms: 20_000, ttl_ms: 90_000, ..lease(token) };
         leader.grant("n1", asked, &["bash", "-c", &script]);
         until("it waits", || !with_argument(&word(token)).is_empty()).await;
         leader.change("n1", |leases| leases.iter_mut().filter(|lease| lease.token == token).for_each(stop));
@@ -253,7 +270,9 @@ async fn work_that_a_shutdown_cut_off_is_no_success() {
         let script = format!("trap 'exit 0' TERM; echo up; while :; do sleep 0.02; done # {word}");
         leader.grant("n1", lease(token), &["sh", "-c", &script, &word]);
         site.until_log(token, 0, |log| log.contains("up")).await;
-        let rank = with_argument(&word)[0];
+        // A fork of the shell has the same arguments until its exec.
+        let parent = format!("PPid:\t{}", site.shim(token, 0).number);
+        let rank = with_argument(&word).into_iter().find(|pid| has_status(*pid, &parent)).unwrap();
         if shim_too {
             signal(site.shim(token, 0).number, "TERM");
         }
@@ -316,8 +335,8 @@ async fn a_machine_that_wakes_past_the_deadline_kills_before_anything_else() {
     asleep.iter().for_each(|pid| signal(*pid, "STOP"));
     std::fs::write(clock.path(), "31000").unwrap();
     signal(site.agent_pid(), "CONT");
-    // A heartbeat goes out every 200 ms, and is acknowledged.
-    tokio::time::sleep(Duration::from_millis(700)).await;
+    let beats = leader.state().heartbeats;
+    until("heartbeats are acknowledged", || leader.state().heartbeats > beats + 3).await;
     let woke = Instant::now();
     asleep.iter().for_each(|pid| signal(*pid, "CONT"));
     until("the job is dead", || with_argument(&word).is_empty()).await;
@@ -362,9 +381,10 @@ async fn daemons_die(mut site: Site, token: u64) {
         )
     };
     let (ends, lives) = (word(token), word(token + 1));
-    let script = format!("{}; sleep 1; exit 0", daemons(&ends));
+    let script = format!("{}; {AWAIT_RELEASE}; exit 0", daemons(&ends));
     leader.grant("n1", lease(token), &["sh", "-c", &script]);
     until("its daemons run", || with_argument(&ends).len() >= 3).await;
+    site.release(token);
     leader.exits(token).await;
     assert_eq!(with_argument(&ends), Vec::<i32>::new(), "an end is told when nothing is left");
 

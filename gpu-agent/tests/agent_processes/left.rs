@@ -33,7 +33,7 @@ async fn fetch(address: &str, token: u64, path: &str, list: bool) -> Result<BTre
 
 async fn what_a_job_left_is_listed_and_fetched() {
     let leader = Leader::start().await;
-    let mut site = Site::with("gpu1", &["root", "keep=1500"]);
+    let mut site = Site::new("gpu1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     let script = "mkdir -p out/deep; printf model > model.pt; head -c 700000 /dev/zero > out/deep/big; ln -s ../../part up; \
@@ -59,6 +59,10 @@ async fn what_a_job_left_is_listed_and_fetched() {
     ] {
         assert_eq!(fetch(&address, 701, path, false).await.unwrap_err().code(), code, "{path}");
     }
+    site.kill_agent();
+    let mut site = site.and(&["keep=50"]);
+    site.start(&leader.addr);
+    let address = leader.registered(2).await.machine.unwrap().address;
     leader.until("the attempt goes by its age", |_| (!site.rank_dir(701, 0).exists()).then_some(())).await;
     let gone = fetch(&address, 701, "", true).await.unwrap_err();
     assert!(gone.code() == Code::NotFound && gone.message().contains("removed on"), "{gone:?}");

@@ -7,7 +7,7 @@ use std::process::Command;
 use proto::v1::DesiredLease;
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, signal, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, Site, signal, until, with_argument, word};
 use crate::tests;
 
 tests![agents_of_released_versions_and_ours_take_over_from_each_other];
@@ -53,9 +53,10 @@ async fn take_over(first: Option<&Path>, then: Option<&Path>) {
         leader.started(token).await;
         until("its processes sleep", || with_argument(word).len() == 4).await;
     }
-    leader.grant("n1", pair(253), &["sh", "-c", "sleep 0.3; exit $RANK"]);
+    leader.grant("n1", pair(253), &["sh", "-c", &format!("{AWAIT_RELEASE}; exit $RANK")]);
     leader.started(253).await;
     site.kill_agent();
+    site.release(253);
     until("the ends of the third", || (0..2).all(|rank| site.rank_dir(253, rank).join("exit").exists())).await;
     site.start_with(then, &leader.addr);
     let registered = leader.registered(2).await;

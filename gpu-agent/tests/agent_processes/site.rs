@@ -20,6 +20,9 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 pub const AGENT: &str = "agent";
 pub const SHIM: &str = "shim";
 
+/// A shell command that waits for [`Site::release`].
+pub const AWAIT_RELEASE: &str = "until [ -e release ]; do sleep 0.02; done";
+
 pub struct Site {
     pub name: String,
     pub dir: tempfile::TempDir,
@@ -160,6 +163,11 @@ impl Site {
         self.dir.path().join(format!("attempts/{token}/{rank}"))
     }
 
+    /// Lets the attempt's ranks continue after [`AWAIT_RELEASE`].
+    pub fn release(&self, token: u64) {
+        std::fs::write(self.dir.path().join(format!("attempts/{token}/work/release")), "").unwrap();
+    }
+
     pub fn shim(&self, token: u64, rank: u32) -> Pid {
         Pid::read(&self.rank_dir(token, rank)).unwrap()
     }
@@ -212,6 +220,12 @@ pub fn signal(pid: i32, name: &str) {
 pub fn is_alive(pid: i32) -> bool {
     std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .is_ok_and(|stat| !stat.rsplit(')').next().unwrap_or("").trim_start().starts_with(['Z', 'X']))
+}
+
+/// Whether a line of the process's `status` file starts with this text.
+pub fn has_status(pid: i32, text: &str) -> bool {
+    std::fs::read_to_string(format!("/proc/{pid}/status"))
+        .is_ok_and(|status| status.lines().any(|line| line.starts_with(text)))
 }
 
 /// A time to sleep that no other process of this machine sleeps.

@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::basics::say;
 use crate::leader::{Leader, lease};
-use crate::site::{Site, follow, is_alive, is_root, signal, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, Site, follow, is_alive, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -187,9 +187,12 @@ async fn an_input_ends_with_its_client_and_with_the_agent() {
     // One that never waits for input leaves it to its client.
     site.start(&leader.addr);
     let address = leader.registered(2).await.machine.unwrap().address;
-    leader.set_body(v1::JobBody { input: true, ..body(225, "sleep 0.3") });
+    leader.set_body(v1::JobBody { input: true, ..body(225, AWAIT_RELEASE) });
     leader.grant("n1", lease(225), &[]);
-    assert!(!Client::of(&address, 225).await.unwrap().is_asked().await);
+    leader.started(225).await;
+    let mut unused = Client::of(&address, 225).await.unwrap();
+    site.release(225);
+    assert!(!unused.is_asked().await);
     let refused = Client::of(&address, 223).await.err().unwrap();
     assert!(refused.message().contains("started anew"), "{refused:?}");
 }
@@ -348,7 +351,8 @@ async fn what_an_agent_keeps_is_for_its_user_alone() {
     let mut dirs = vec![site.dir.path().to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).unwrap().flatten() {
-            let meta = entry.metadata().unwrap();
+            // The agent may have renamed a temporary file meanwhile.
+            let Ok(meta) = entry.metadata() else { continue };
             if meta.is_dir() && meta.mode() & 0o044 == 0 && meta.mode() & 0o011 != 0 {
                 dirs.push(entry.path());
             } else if meta.mode() & 0o077 != 0 && !meta.is_symlink() && entry.file_name() != "spare" {

@@ -1,7 +1,8 @@
 //! Steps beside a job's command, terminals, and the signal before a time limit.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use gpu_agent::clock::wall_ms;
 use gpu_agent::shim::record::Ended;
 use proto::v1::agent_steps_client::AgentStepsClient;
 use proto::v1::step_call::What;
@@ -13,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, Site, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -233,12 +234,12 @@ async fn steps_end_with_their_job() {
     let start = StepStart { argv: vec!["sleep".into(), sleeps.clone()], ..Default::default() };
     let mut talk = Talk::with(&address, 806, What::Start(start)).await;
     until("the step runs", || !with_argument(&sleeps).is_empty()).await;
-    let began = Instant::now();
+    let released_ms = wall_ms();
     std::fs::write(go, "").unwrap();
     assert_eq!(leader.exits(806).await[0].exit.as_ref().unwrap().code, 0);
-    assert!(began.elapsed() < Duration::from_millis(1_900), "the job does not wait for it: {:?}", began.elapsed());
     assert!(with_argument(&sleeps).is_empty());
     let ended = Ended::read(&site.rank_dir(806, 0)).unwrap().unwrap();
+    assert!(ended.wall_ms < released_ms + 1_900, "the job waited for its step: {released_ms}, {ended:?}");
     assert!(ended.left.is_empty(), "the command left nothing behind: {ended:?}");
     let refused = loop {
         if let Err(refused) = talk.hear().await {
@@ -298,12 +299,14 @@ async fn a_job_is_warned_of_its_time_limit_if_it_listens() {
     site.start(&leader.addr);
     leader.registered(1).await;
     let listens = "trap 'echo saved; exit 0' USR1; while :; do sleep 0.05; done";
-    for (token, script, wanted) in [(810, listens, "saved\n"), (811, "sleep 3", "no process here catches SIGUSR1")] {
+    for (token, script, wanted) in [(810, listens, "saved\n"), (811, AWAIT_RELEASE, "no process here catches SIGUSR1")]
+    {
         let argv = ["sh", "-c", script].map(str::to_owned).to_vec();
         let warning = Some(Warning { signal: 10, before_ms: 58_000 });
         leader.set_body(JobBody { job_id: token, argv, warning, ..Default::default() });
         leader.grant("n1", DesiredLease { limit_ms: 60_000, ..lease(token) }, &[]);
+        site.until_log(token, 0, |log| log.contains(wanted)).await;
+        site.release(token);
         assert_eq!(leader.exits(token).await[0].exit.as_ref().unwrap().code, 0);
-        assert!(site.log(token, 0).contains(wanted), "{:?}", site.log(token, 0));
     }
 }

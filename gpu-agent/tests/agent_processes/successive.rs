@@ -8,7 +8,7 @@ use proto::v1::{DesiredLease, Exit};
 
 use crate::leader::{Leader, lease};
 use crate::limits::consumed;
-use crate::site::{Site, is_root, until};
+use crate::site::{AWAIT_RELEASE, Site, is_root, until};
 use crate::tests;
 
 tests![
@@ -105,13 +105,13 @@ async fn the_next_agent_reports_when_tasks_started() {
     let mut machine = Machine::start(&[]).await;
     let began = boot_ms();
     let running = machine.grant("sleep 600");
-    let finished = machine.grant("until [ -e end ]; do sleep 0.02; done");
+    let finished = machine.grant(AWAIT_RELEASE);
     let Machine { leader, site, .. } = &mut machine;
     leader.started(running).await;
     leader.started(finished).await;
     site.kill_agent();
     tokio::time::sleep(Duration::from_millis(DOWNTIME_MS)).await;
-    std::fs::write(site.rank_dir(finished, 0).with_file_name("work/end"), "").unwrap();
+    site.release(finished);
     until("the exit record", || site.rank_dir(finished, 0).join("exit").exists()).await;
     site.start(&leader.addr);
     let registered = leader.registered(2).await;
