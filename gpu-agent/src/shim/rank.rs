@@ -361,6 +361,8 @@ impl Child<'_> {
         descriptors::set(self.spec.files);
         core_dumps::leave_out();
         memory::spare_no_more();
+        // The allocator disables transparent huge pages for this program, and the setting survives an exec.
+        let _ = prctl::set_thp_disable(false);
         if self.spec.own_cwd {
             chdir(&self.spec.cwd).map_err(errno)?;
         } else if self.spec.cwd_inode != 0 {
