@@ -12,7 +12,7 @@ tests![a_gpu_of_an_earlier_directorys_job_is_not_offered, simulated_gpus_are_use
 fn twins(extra: &[&str]) -> (Site, Site) {
     let site = || {
         let site = Site::with("n1", &["root", "gpus=sim:dgx1-v100"]).and(extra);
-        std::fs::write(site.dir.path().join("machine"), format!("{:032x}", std::process::id())).unwrap();
+        std::fs::write(site.dir.path().join("machine"), format!("{:08x}", std::process::id()).repeat(4)).unwrap();
         site
     };
     (site(), site())

@@ -93,6 +93,9 @@ impl Site {
             shell.stdin(Stdio::null());
             shell
         };
+        if !is_root() {
+            return false;
+        }
         let owned = Command::new("chown").args(["-R", "1234:1234"]).arg(self.dir.path()).status();
         if !owned.is_ok_and(|status| status.success()) || !within("test -x \"$1\"").status().is_ok_and(|s| s.success())
         {
