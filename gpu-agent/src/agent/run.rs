@@ -11,6 +11,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, mpsc as blocking};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use proto::client::{Client, Identity as Caller};
 use proto::v1;
 use tokio::sync::{Notify, mpsc};
@@ -56,9 +57,17 @@ const SESSION_MESSAGES: usize = 64;
 
 /// Runs an agent until `stop` resolves or another agent takes its place. Jobs outlive it. `stop` is first polled when the
 /// agent has started. Must be called within a multi-threaded tokio runtime.
-pub async fn run(options: Options, stop: impl Future<Output = ()>) -> Result<Left, Error> {
+///
+/// The futures are boxed so that the agent is compiled here, and not again for each caller.
+pub fn run<'a>(options: Options, stop: impl Future<Output = ()> + Send + 'a) -> BoxFuture<'a, Result<Left, Error>> {
+    fn boxed(options: Options, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<Left, Error>> {
+        Box::pin(event_loop(options, stop))
+    }
+    boxed(options, Box::pin(stop))
+}
+
+async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Left, Error> {
     let mut agent = Agent::start(options).await?;
-    tokio::pin!(stop);
     loop {
         let now = boot_ms();
         let wait = Duration::from_millis(agent.core.next_wake(now).saturating_sub(now));
