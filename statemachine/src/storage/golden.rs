@@ -309,6 +309,16 @@ fn stored_values_and_keys_are_encoded_as_they_were() {
     golden.check();
 }
 
+/// A released replica would accept an addition to its level and then fail to decode it. Additions need a higher level.
+#[test]
+fn released_feature_levels_are_frozen() {
+    const RELEASED_LEVEL: u16 = 2;
+    let fields = crate::encoding::grown::FIELDS.iter().filter(|field| field.level <= RELEASED_LEVEL);
+    assert_eq!(fields.count(), 102);
+    let released = commands().into_iter().filter(|command| command.level() <= RELEASED_LEVEL);
+    assert_eq!(released.map(|command| name(&command)).collect::<std::collections::BTreeSet<_>>().len(), 49);
+}
+
 #[test]
 fn log_entries_are_encoded_as_they_were() {
     let mut golden = Golden::open("entries");
