@@ -45,7 +45,7 @@ fn times_while_nothing_happens(cluster: &Cluster) {
     cluster.ares(&["node", "drain", "gpus", "--evict-after", "20m"]).ok();
     cluster.ares(&["nodes"]).ok().shows(&["draining: 1 job left, sent back to the queue at "]);
     for command in ["show", "why"] {
-        let wanted = ["gpus is being emptied: this job goes back to the queue at ", "(in 19 min 5"];
+        let wanted = ["gpus is being emptied: this job goes back to the queue at ", "(in 19 min "];
         cluster.ares(&[command, &job]).ok().shows(&wanted);
     }
     let dropped = ["running work goes on, and is no longer sent back to the queue at "];

@@ -206,21 +206,22 @@ fn endless_output_without_a_reader(cluster: &Cluster) {
 
 /// `run` outlasts an agent that goes away and comes back, and loses none of the output.
 fn silent_agent(cluster: &mut Cluster) {
-    let script = "echo first; sleep 4; echo last; exit 9";
+    let (go, errors) = (cluster.path("silent.go"), cluster.path("silent.err"));
+    let script = &format!("echo first; until [ -e '{}' ]; do sleep 0.1; done; echo last; exit 9", go.display());
     let mut command = cluster.command(&["run", "--gpus", "1", "--", "sh", "-c", script]);
-    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("starts");
+    let mut child = command.stdout(Stdio::piped()).stderr(std::fs::File::create(&errors).expect("a file")).spawn().expect("starts");
     let mut out = BufReader::new(child.stdout.take().expect("piped"));
     let mut first = String::new();
     out.read_line(&mut first).expect("a line");
     assert_eq!(first, "first\n");
     cluster.kill_agent("gpus");
-    std::thread::sleep(Duration::from_secs(2));
+    let stderr = || std::fs::read_to_string(&errors).expect("its messages");
+    let notice = "The agent of gpus does not answer; its output follows when it is back.";
+    cluster.until(notice, |_| stderr().contains(notice));
     cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
+    std::fs::write(go, "").expect("a file");
     let rest: Vec<String> = out.lines().map(|line| line.expect("text")).collect();
-    let ended = child.wait_with_output().expect("it ends");
-    let err = String::from_utf8_lossy(&ended.stderr);
-    assert_eq!((rest, ended.status.code()), (vec!["last".to_owned()], Some(9)), "{err}");
-    assert!(err.contains("The agent of gpus does not answer; its output follows when it is back."), "{err}");
+    assert_eq!((rest, child.wait().expect("it ends").code()), (vec!["last".to_owned()], Some(9)), "{}", stderr());
 }
 
 /// The agent names an address at which it does not listen.

@@ -142,8 +142,8 @@ fn a_job_gets_the_terminal_and_gives_it_back() {
         std::thread::sleep(Duration::from_millis(200));
         terminal.text().contains("50 120\r\n")
     });
-    terminal.types("sleep 600\n");
-    std::thread::sleep(Duration::from_millis(300));
+    terminal.types("(echo asleep-$((70 + 7)); exec sleep 600)\n");
+    terminal.shows("asleep-77\r\n");
     terminal.types("\u{3}");
     terminal.answers();
     terminal.types("exit 3\n");

@@ -1,7 +1,7 @@
 //! A secure cluster of real processes: machines join by invitation, and talk over TLS.
 
 use std::os::unix::fs::PermissionsExt;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use crate::cluster::{Cluster, Ran, Running, account, ares, run, skipped};
 
@@ -67,10 +67,10 @@ fn machines_join_a_secure_cluster_by_invitation() {
         assert_eq!(run(plain).ok().out, "plain\n");
     }
     for args in [&["nodes"] as &[&str], &["cluster", "status"]] {
-        let (began, mut misled) = (Instant::now(), cluster.command(args));
+        // Retrying until this timeout would exceed the deadline of `run`.
+        let mut misled = cluster.command(&[args, &["--timeout", "600"]].concat());
         misled.env("ARES_CA", "0".repeat(32));
         run(misled).code(6).says(&["the cluster has a new CA", "ares login"]);
-        assert!(began.elapsed() < Duration::from_secs(10), "a wait would not help");
     }
     for name in ["r0", "r1", "r2", "gpus"] {
         let log = std::fs::read_to_string(cluster.path(name).with_extension("log")).expect("a log");

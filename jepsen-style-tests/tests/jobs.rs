@@ -8,15 +8,18 @@ use jepsen_style_tests::disk::{Disk, own_mounts};
 use proto::v1;
 use rustix::process::Signal;
 
-/// Appends a line at the start of an attempt, then beats each 100 ms.
-fn recording(file: &Path, seconds: u32) -> String {
+/// Appends a line at the start of an attempt, then beats every 100 ms until [`finish`].
+fn recording(file: &Path) -> String {
     format!(
-        "f='{0}'; echo \"start $ARES_ATTEMPT $ARES_FENCING_TOKEN\" >> \"$f\"; \
-         for i in $(seq {1}); do sleep 0.1; echo \"beat $ARES_ATTEMPT\" >> \"$f\"; done; \
+        "f='{}'; echo \"start $ARES_ATTEMPT $ARES_FENCING_TOKEN\" >> \"$f\"; \
+         until [ -e \"$f.finish\" ]; do sleep 0.1; echo \"beat $ARES_ATTEMPT\" >> \"$f\" || exit; done; \
          echo \"end $ARES_ATTEMPT\" >> \"$f\"",
-        file.display(),
-        seconds * 10
+        file.display()
     )
+}
+
+fn finish(file: &Path) {
+    std::fs::write(file.with_extension("finish"), "").expect("a file");
 }
 
 fn lines(file: &Path, first: &str) -> Vec<String> {
@@ -70,11 +73,14 @@ fn a_killed_agent_comes_back_and_takes_its_job_up_again() {
         let mut cluster = Cluster::start(1).await;
         cluster.agent("n1", "").await;
         let file = cluster.path().join("record");
-        let id = cluster.submit(&recording(&file, 5), |_| {}).await;
+        let id = cluster.submit(&recording(&file), |_| {}).await;
         let before = cluster.job_running(id).await;
         cluster.kill_agent("n1");
-        tokio::time::sleep(Duration::from_secs(1)).await;
+        let beats = lines(&file, "beat").len();
+        cluster.until("the job runs without its agent", async |_| lines(&file, "beat").len() > beats + 1).await;
         cluster.start_agent("n1", "");
+        cluster.until("the job runs on", async |_| lines(&file, "beat").len() > beats + 30).await;
+        finish(&file);
         let job = cluster.job_ended(id, Duration::from_secs(60)).await;
         let result = job.result.expect("it has ended");
         assert_eq!((result.outcome.as_str(), result.attempt, result.token), ("SUCCEEDED", 1, before.token));
@@ -89,19 +95,23 @@ fn agent_and_shims_are_killed_and_the_next_attempt_has_a_higher_token() {
         let mut cluster = Cluster::start(1).await;
         cluster.agent("n1", "").await;
         let file = cluster.path().join("record");
-        let id = cluster.submit(&recording(&file, 3), |_| {}).await;
+        let id = cluster.submit(&recording(&file), |_| {}).await;
         let before = cluster.job_running(id).await;
         assert_eq!(cluster.kill_agent_and_shims("n1"), 1, "the shim outlived its agent");
-        tokio::time::sleep(Duration::from_millis(300)).await;
-        let beats = lines(&file, "beat").len();
-        tokio::time::sleep(Duration::from_millis(500)).await;
-        assert_eq!(lines(&file, "beat").len(), beats, "the job died with its shim");
+        let is_silent = async |_: &Cluster| {
+            let beats = lines(&file, "beat").len();
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            lines(&file, "beat").len() == beats
+        };
+        cluster.until("the job has died with its shim", is_silent).await;
 
+        finish(&file);
         cluster.start_agent("n1", "");
         let job = cluster.job_ended(id, Duration::from_secs(60)).await;
         let result = job.result.expect("it has ended");
         assert_eq!(result.outcome, "SUCCEEDED");
         assert!(result.attempt == 2 && result.token > before.token, "{result:?}");
+        assert_eq!(lines(&file, "end"), ["end 2"]);
         assert_eq!(job.retries_used, 0, "a lost attempt burns no retry");
         assert_eq!(job.attempts[0].verdict, "LOST", "{:?}", job.attempts);
     });
@@ -113,8 +123,7 @@ fn an_agent_stopped_past_its_lease_loses_its_job_and_its_late_report_is_refused(
         let mut cluster = Cluster::start(1).await;
         cluster.agent("n1", "").await;
         let file = cluster.path().join("record");
-        // Longer than lease, drift, margin: attempt 1 can't end by itself.
-        let id = cluster.submit(&recording(&file, 40), |_| {}).await;
+        let id = cluster.submit(&recording(&file), |_| {}).await;
         let before = cluster.job_running(id).await;
         cluster.signal_agent("n1", Signal::STOP);
         cluster.agent("n2", "").await;

@@ -57,8 +57,6 @@ fn a_removal_that_would_lose_the_quorum_is_refused_and_another_is_made() {
         let ids = ids(&cluster).await;
         let (dead, alive) = ((leader + 1) % 3, (leader + 2) % 3);
         cluster.kill_replica(dead);
-        // The leader notices within a second; until then it counts as alive, and a removal is safe all the same.
-        tokio::time::sleep(Duration::from_secs(2)).await;
         let (code, _, error) = cluster.ares(&["cluster", "remove", &ids[alive].to_string()]);
         assert_eq!(code, 5, "{error}");
         assert!(error.contains("no quorum") && error.contains("MEMBERSHIP_REFUSED"), "{error}");

@@ -323,8 +323,6 @@ async fn a_removal_that_would_lose_the_quorum_is_refused() {
     let leader = group.leader().await;
     let (dead, alive) = ((leader + 1) % 3, (leader + 2) % 3);
     group.kill(dead).await;
-    // Until the leader has noticed.
-    tokio::time::sleep(Duration::from_millis(1_200)).await;
     let id = group.replica(alive).id();
     let refused = group.replica(leader).remove(id).await.expect_err("two voters would be left, one of them dead");
     assert!(matches!(&refused, MemberError::Refused(why) if why.contains("quorum")), "{refused:?}");
