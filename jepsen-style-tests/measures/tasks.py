@@ -3,6 +3,8 @@ import pathlib, subprocess, sys, tempfile, time
 
 from .cluster import ARES, Cluster, cpu_s, say
 
+SIMULATED_CORES = 224
+
 
 def machine_cpu_s():
     """Of all processes: those of tasks are not children of an agent."""
@@ -25,23 +27,23 @@ def floor_per_s(count):
 HYPERQUEUE = """
 import sys, time, hyperqueue, hyperqueue.cluster
 with hyperqueue.LocalCluster() as cluster:
-    cluster.start_worker(hyperqueue.cluster.WorkerConfig(cores=2))
+    cluster.start_worker(hyperqueue.cluster.WorkerConfig(cores=int(sys.argv[2])))
     client, began, job = cluster.client(), time.monotonic(), hyperqueue.Job()
     for _ in range(int(sys.argv[1])):
-        job.program(["true"], stdout=None, stderr=None)
+        job.program(sys.argv[3:], stdout=None, stderr=None)
     client.wait_for_jobs([client.submit(job)])
     print("", time.monotonic() - began, flush=True)
 """
 
 
-def hyperqueue_per_s(python, count, directory):
-    ran = subprocess.run([python, "-c", HYPERQUEUE, str(count)], cwd=directory, capture_output=True, text=True)
+def hyperqueue_per_s(python, count, cpus, command, directory):
+    ran = subprocess.run([python, "-c", HYPERQUEUE, str(count), str(cpus), *command], cwd=directory, capture_output=True, text=True)
     if ran.returncode != 0:
         sys.exit(f"HyperQueue did not run: {ran.stderr[-1_000:]}")
     return count / float(ran.stdout.split()[-1])
 
 
-def hq_per_s(program, count, cpus, cluster):
+def hq_per_s(program, count, cpus, command, cluster):
     """HyperQueue's own command, with a server and a worker for this round: no journal, and no files for output."""
     hq = [program, "--server-dir", tempfile.mkdtemp(dir=cluster.dir)]
     quiet = {"cwd": cluster.dir, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
@@ -53,7 +55,7 @@ def hq_per_s(program, count, cpus, cluster):
         daemons.append(subprocess.Popen([*hq, "worker", "start", "--cpus", str(cpus)], **quiet))
         run("worker", "wait", "1")
         began = time.monotonic()
-        run("submit", "--array", f"1-{count}", "--stdout", "none", "--stderr", "none", "--wait", "true")
+        run("submit", "--array", f"1-{count}", "--stdout", "none", "--stderr", "none", "--wait", *command)
         return count / (time.monotonic() - began)
     finally:
         for daemon in daemons:
@@ -65,6 +67,9 @@ def tasks(options):
     with Cluster(agents=options.machines or 1) as cluster:
         count = options.jobs or 2_000
         indexes = f"0-{count - 1}" + (f"%{options.at_once}" if options.at_once else "")
+        command = ["sleep", str(options.task_ms / 1e3)] if options.task_ms else ["true"]
+        slots = options.at_once or SIMULATED_CORES * len(cluster.agents)
+        hq_cpus = options.hq_cpus or slots
         first = []
         if options.waiting:
             cluster.fill_queue(options.waiting)
@@ -73,16 +78,20 @@ def tasks(options):
             floor = floor_per_s(1_000)
             used = lambda: (machine_cpu_s(), sum(cluster.cpu_all_s()), sum(map(cpu_s, cluster.agents)))
             before, stolen, began = used(), stolen_s(), time.monotonic()
-            array = cluster.ares("submit", "--array", indexes, *first, "--", "true")
+            array = cluster.ares("submit", "--array", indexes, *first, "--", *command)
             if subprocess.run([ARES, "wait", str(array)], env=cluster.env, capture_output=True).returncode != 0:
                 sys.exit("not all tasks succeeded")
             per_s = count / (time.monotonic() - began)
             stolen_cores = round((stolen_s() - stolen) * per_s / count, 2)
             whole, replicas, agents = (round((after - was) * 1e3 / count, 2) for after, was in zip(used(), before))
-            peer = options.hyperqueue and hyperqueue_per_s(options.hyperqueue, count, cluster.dir)
+            peer = options.hyperqueue and hyperqueue_per_s(options.hyperqueue, count, hq_cpus, command, cluster.dir)
             beside = {"hyperqueue_per_s": round(peer), "ratio": round(per_s / peer, 2)} if peer else {}
-            if hq := options.hq and hq_per_s(options.hq, count, options.hq_cpus, cluster):
-                beside |= {"hq_cpus": options.hq_cpus, "hq_per_s": round(hq), "hq_ratio": round(per_s / hq, 2)}
+            if hq := options.hq and hq_per_s(options.hq, count, hq_cpus, command, cluster):
+                beside |= {"hq_cpus": hq_cpus, "hq_per_s": round(hq), "hq_ratio": round(per_s / hq, 2)}
+            if options.task_ms:
+                rates = {"core_share": per_s, "hyperqueue_core_share": peer, "hq_core_share": hq}
+                for (name, rate), cores in zip(rates.items(), (slots, hq_cpus, hq_cpus)):
+                    beside |= {name: round(rate * options.task_ms / 1e3 / cores, 3)} if rate else {}
             say(figure="tasks", tasks=count, machines=len(cluster.agents), at_once=options.at_once, waiting=options.waiting or 0,
                 per_s=round(per_s), floor_per_s=round(floor), cpu_ms=whole, replicas_cpu_ms=replicas, agents_cpu_ms=agents,
                 stolen_cores=stolen_cores, **beside)
