@@ -366,7 +366,8 @@ fn a_silent_address_is_named_while_the_call_goes_on() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = silent.local_addr().expect("bound").to_string();
     let ran = run(ares(&["-s", &address, "--timeout", "4", "queue"])).code(6);
-    ran.says(&[&format!("{address} has not answered for 2 s"), "--server or ARES_SERVER", "no replica answered"]);
+    assert!(ran.slow_notices.starts_with(&address) && ran.slow_notices.contains("--server or ARES_SERVER"), "{ran:?}");
+    ran.says(&["no replica answered"]);
 }
 
 /// Only the leader hears machines; every replica that is asked knows of a dead one.

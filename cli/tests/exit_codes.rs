@@ -209,7 +209,8 @@ fn silent_agent(cluster: &mut Cluster) {
     let (go, errors) = (cluster.path("silent.go"), cluster.path("silent.err"));
     let script = &format!("echo first; until [ -e '{}' ]; do sleep 0.1; done; echo last; exit 9", go.display());
     let mut command = cluster.command(&["run", "--gpus", "1", "--", "sh", "-c", script]);
-    let mut child = command.stdout(Stdio::piped()).stderr(std::fs::File::create(&errors).expect("a file")).spawn().expect("starts");
+    let mut child =
+        command.stdout(Stdio::piped()).stderr(std::fs::File::create(&errors).expect("a file")).spawn().expect("starts");
     let mut out = BufReader::new(child.stdout.take().expect("piped"));
     let mut first = String::new();
     out.read_line(&mut first).expect("a line");

@@ -16,10 +16,10 @@ fn machines_are_set_aside_for_a_window_of_time() {
     refusals(&cluster);
 }
 
-/// A maintenance in some seconds: a job that would run into it waits with the reason, one that ends before runs, and the estimate
+/// A maintenance in five minutes: a job that would run into it waits with the reason, one that ends before runs, and the estimate
 /// steps over it.
 fn maintenance(cluster: &Cluster) {
-    let create = ["reservation", "create", "spring", "--maintenance", "--nodes", "gpus", "--start", "now+7s"];
+    let create = ["reservation", "create", "spring", "--maintenance", "--nodes", "gpus", "--start", "now+5m"];
     let made = cluster.ares(&[&create[..], &["--duration", "3s", "--reason", "new fans"]].concat()).ok();
     made.says(&["Reservation spring sets aside gpus from", "From now on others start", "jobs without a limit don't"]);
     let window = cluster.json(&["reservation", "show", "spring"]);
@@ -27,7 +27,7 @@ fn maintenance(cluster: &Cluster) {
     let end = time(&window["end"]);
 
     let long = cluster.submit(&["--gpus", "1", "--time-limit", "10m", "--kill-grace", "500ms"], "true");
-    let short = cluster.submit(&["--gpus", "1", "--time-limit", "1s", "--kill-grace", "500ms"], "true");
+    let short = cluster.submit(&["--gpus", "1", "--time-limit", "1m", "--kill-grace", "500ms"], "true");
     cluster.until("the long one says why it waits", |cluster| {
         cluster.json(&["show", &long])["reason_code"] == "MAINTENANCE"
     });
@@ -44,6 +44,12 @@ fn maintenance(cluster: &Cluster) {
     assert!(Timestamp::now() < end, "it did not wait for the maintenance");
     assert_eq!(cluster.json(&["show", &long])["state"], "PENDING");
 
+    // A window that ends by itself. The job is held until that is the only one.
+    cluster.ares(&["hold", &long]).ok();
+    cluster.ares(&["reservation", "delete", "spring"]).ok();
+    let create = ["reservation", "create", "summer", "--maintenance", "--nodes", "gpus", "--start", "now+2s"];
+    let end = time(&cluster.json(&[&create[..], &["--duration", "8s"]].concat())["end"]);
+    cluster.ares(&["release", &long]).ok();
     cluster.until("it has begun", |cluster| {
         let list = cluster.json(&["reservation", "list"]);
         list[0]["state"] == "ACTIVE" || list.as_array().is_some_and(Vec::is_empty)

@@ -27,7 +27,7 @@ const WHOLE_STATE: Duration = Duration::from_secs(120);
 /// Between two looks at something that must become true.
 const LOOK: Duration = Duration::from_millis(20);
 /// Clusters that run at once in one test program: more would starve each other.
-const AT_ONCE: usize = 2;
+const AT_ONCE: usize = 3;
 
 /// What kind of cluster.
 #[derive(Clone, Debug)]

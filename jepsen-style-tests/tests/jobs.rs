@@ -230,7 +230,7 @@ fn a_dead_agents_node_is_silent_whichever_replica_is_asked() {
     });
 }
 
-/// Short tasks have their ends in journals, and no replica hears of those before the power is cut.
+/// The exits are only on the node: no replica hears of them before the power is cut.
 #[test]
 fn short_tasks_that_have_ended_before_a_power_cut_do_not_run_again() {
     const TASKS: u32 = 600;

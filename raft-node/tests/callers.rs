@@ -221,7 +221,8 @@ pub async fn founded(dir: &Path) -> Running {
     let running = server::start(secure).await.expect("it starts");
     until("it leads", || running.replica.is_leader()).await;
     // It leads a moment before its loops run.
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    let client = proto::Client::new(vec![running.api_addr.clone()], proto::Identity::default());
+    client.list_nodes(v1::ListNodesRequest::default()).await.expect("the client retries until they do");
     running
 }
 

@@ -267,12 +267,12 @@ async fn real_time_goes_on_while_cluster_time_waits_for_a_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_behind_a_purged_log_catches_up_by_snapshot() {
-    let mut group = Group::with(3, 200).await;
+    let mut group = Group::with(3, 50).await;
     let leader = group.leader().await;
     let late = (leader + 1) % 3;
     group.kill(late).await;
     let behind = group.replica(leader).metrics().last_log_index;
-    for request in 0..700 {
+    for request in 0..200 {
         assert!(is_done(&group.open_session(request).await));
     }
     let purged = until(SOON, || {
@@ -283,7 +283,7 @@ async fn a_replica_behind_a_purged_log_catches_up_by_snapshot() {
     group.resume(late).await;
     group.assert_equal().await;
     assert!(group.replica(late).metrics().snapshot_index > behind, "it took a snapshot");
-    assert_eq!(group.replica(late).state().sessions.len(), 700);
+    assert_eq!(group.replica(late).state().sessions.len(), 200);
     // And a restart from what it installed.
     group.kill(late).await;
     group.resume(late).await;

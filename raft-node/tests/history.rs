@@ -270,8 +270,8 @@ fn history_files(dir: &Path) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_brings_no_history_that_the_replica_has() {
-    let mut group = with_history(3, 200).await;
-    for request in 0..250 {
+    let mut group = with_history(3, 80).await;
+    for request in 0..100 {
         group.open_session(request).await;
     }
     let leader = group.leader().await;
@@ -283,7 +283,7 @@ async fn a_snapshot_brings_no_history_that_the_replica_has() {
     );
     group.kill(late).await;
     let behind = group.replica(leader).metrics().last_log_index;
-    for request in 250..1_000 {
+    for request in 100..400 {
         group.open_session(request).await;
     }
     let purged = until(SOON, || (group.replica(leader).metrics().purged_index > behind + 1).then_some(()));

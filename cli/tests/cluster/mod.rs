@@ -17,7 +17,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// How long anything may take on a busy machine.
-pub const SOON: Duration = Duration::from_secs(40);
+pub const SOON: Duration = Duration::from_secs(90);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The owner of the jobs.
 pub const USER: &str = "tester";
 
@@ -232,9 +233,12 @@ impl Cluster {
 
     pub fn until(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         let deadline = Instant::now() + SOON;
+        // Most conditions start a process, so constant polling would starve the cluster.
+        let mut interval = Duration::from_millis(30);
         while !holds(self) {
             assert!(Instant::now() < deadline, "not within {SOON:?}: {what}");
-            std::thread::sleep(Duration::from_millis(30));
+            std::thread::sleep(interval);
+            interval = MAX_POLL_INTERVAL.min(interval * 3 / 2);
         }
     }
 
@@ -290,13 +294,16 @@ pub struct Ran {
     /// 128 + signal when one ended it.
     pub code: i32,
     pub out: String,
+    /// Without `slow_notices`.
     pub err: String,
+    /// Lines about a slow replica, which any command may print on a busy machine.
+    pub slow_notices: String,
 }
 
 impl fmt::Debug for Ran {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { args, code, out, err } = self;
-        write!(f, "ares {args:?} ended with {code}\n--- stdout\n{out}\n--- stderr\n{err}")
+        let Self { args, code, out, err, slow_notices } = self;
+        write!(f, "ares {args:?} ended with {code}\n--- stdout\n{out}\n--- stderr\n{slow_notices}{err}")
     }
 }
 
@@ -328,7 +335,8 @@ impl Running {
         let code = status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or_default());
         let mut texts = self.readers.into_iter().map(|reader| reader.join().expect("it was read"));
         let (out, err) = (texts.next().expect("stdout"), texts.next().expect("stderr"));
-        Ran { args: self.args, code, out, err }
+        let (slow_notices, err) = err.split_inclusive('\n').partition(|line| line.contains("has not answered for 2 s"));
+        Ran { args: self.args, code, out, err, slow_notices }
     }
 }
 
@@ -385,9 +393,8 @@ impl Ran {
     /// A refusal: this code, nothing on stdout, and one paragraph with these words that begins with the program's name.
     pub fn refused(self, code: i32, wanted: &[&str]) {
         let ran = self.code(code).says(wanted);
-        // The log of a server or agent is JSON, and a slow answer is announced; the paragraph is neither.
-        let paragraph: Vec<&str> =
-            ran.err.lines().filter(|line| !line.starts_with('{') && !line.contains("not answered for 2 s")).collect();
+        // The log of a server or agent is JSON.
+        let paragraph: Vec<&str> = ran.err.lines().filter(|line| !line.starts_with('{')).collect();
         assert!(ran.out.is_empty() && paragraph.len() == 1 && paragraph[0].starts_with("ares: "), "{ran:?}");
         // A line to copy at its end has no full stop.
         let ends_well = paragraph[0].ends_with('.') && !paragraph[0].ends_with("..") || paragraph[0].contains(" -- ");

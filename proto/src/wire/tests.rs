@@ -159,7 +159,18 @@ async fn a_server_that_stops_answers_its_calls_while_new_ones_go_to_the_next() {
     // This answer comes behind the server's word.
     echo(one).await;
     assert_eq!(first.await.unwrap().unwrap(), "first");
-    reached(&channel, &listener).await;
+    // A request that meets the closing connection fails in a way that the client retries.
+    let retried = async {
+        while let Err(status) = ask(&channel, saying("new")).await.unwrap() {
+            assert_eq!(classify(&status.into()), Some(Event::Lost));
+        }
+    };
+    let served = async {
+        let mut new = Served::by(&listener).await;
+        new.echo().await;
+        new
+    };
+    tokio::time::timeout(PATIENCE, future::join(retried, served)).await.expect("it reconnects");
     echo(other).await;
     assert_eq!(last.await.unwrap().unwrap(), "last");
 }
