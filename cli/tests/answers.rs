@@ -205,7 +205,8 @@ fn cancelled_while_they_wait(cluster: &Cluster) {
     cluster.ares(&["cancel", &held]).ok();
     cluster.ares(&["wait", &held]).code(130).says(&[&format!("CANCELLED: {USER} cancelled it before it started.")]);
 
-    let job = cluster.submit(&["--gpus", "2", "--retry-initial", "60s"], "sleep 0.2; exit 3");
+    let (job, proceed) = cluster.submit_gated(&["--gpus", "2", "--retry-initial", "60s"], "sleep 0.2; exit 3");
+    proceed();
     cluster.until_state(&job, "RETRYING");
     cluster.ares(&["cancel", &job]).ok();
     let why = format!("{USER} cancelled it after attempt 1");

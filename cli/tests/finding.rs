@@ -124,9 +124,9 @@ fn a_machine_whose_name_was_taken_comes_back_under_another_one() {
         nodes.as_array().is_some_and(|all| all.iter().any(|node| node["name"] == name && node["state"] == "READY"))
     };
     cluster.until("the machine is ready", |cluster| is_ready(cluster, "m1"));
-    let job = cluster.submit(&["--lease-ttl", "10s", "--kill-grace", "2s"], "sleep 2");
-    cluster.until_state(&job, "RUNNING");
+    let (job, proceed) = cluster.submit_gated(&["--lease-ttl", "10s", "--kill-grace", "2s"], "true");
     cluster.kill_agent("old");
+    proceed();
     let command = agent(&cluster, "new", "m1");
     cluster.machine("new", command);
     cluster.until_state(&job, "SUCCEEDED");

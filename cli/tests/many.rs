@@ -211,12 +211,8 @@ fn waited_for(cluster: &Cluster) {
 }
 
 fn what_has_ended(cluster: &Cluster) {
-    // Its second counts only once the cluster knows that it runs.
-    let go = cluster.path("a,b.go");
-    let script = format!("until [ -e '{}' ]; do sleep 0.1; done; sleep 1; exit 4", go.display());
-    let job = cluster.submit(&["--gpus", "2", "--retries", "0", "--name", "a,b"], &script);
-    cluster.until_state(&job, "RUNNING");
-    std::fs::write(go, "").expect("a file");
+    let (job, proceed) = cluster.submit_gated(&["--gpus", "2", "--retries", "0", "--name", "a,b"], "sleep 1; exit 4");
+    proceed();
     cluster.ares(&["wait", &job]).code(4);
     let history = |args: &[&str]| cluster.ares(&[&["history", "--since", "1h"], args].concat());
     history(&["--name", "a,b"]).ok().says(&["No such job has ended."]);

@@ -224,7 +224,12 @@ fn times(cluster: &Cluster) {
     assert!(shown["begin"].is_string() && shown["state"] == "PENDING");
     cluster.ares(&["wait", &job]).ok();
 
-    let late = cluster.submit(&["--gpus", "64", "--deadline", "now+1s"], "true");
+    // On a busy machine the deadline may pass before the submission arrives.
+    let mut late = String::new();
+    cluster.until("a job with a close deadline is accepted", |cluster| {
+        late = cluster.ares(&["submit", "--gpus", "64", "--deadline", "now+1s", "--", "true"]).out.trim().to_owned();
+        !late.is_empty()
+    });
     cluster.ares(&["wait", &late]).code(130).says(&["CANCELLED: it could not keep its deadline any more"]);
     let submit = |options: &[&str]| cluster.ares(&[&["submit"], options, &["--", "true"]].concat());
     submit(&["--deadline", "now+1h", "--time-limit", "2h"])

@@ -231,6 +231,14 @@ impl Cluster {
         id
     }
 
+    /// Submits a job and waits until it is RUNNING. Its script begins only when the returned function is called.
+    pub fn submit_gated(&self, options: &[&str], script: &str) -> (String, impl FnOnce() + use<>) {
+        let gate = tempfile::NamedTempFile::new_in(self.dir.path()).expect("a file").into_temp_path();
+        let job = self.submit(options, &format!("while [ -e '{}' ]; do sleep 0.1; done; {script}", gate.display()));
+        self.until_state(&job, "RUNNING");
+        (job, || drop(gate))
+    }
+
     pub fn until(&self, what: &str, mut holds: impl FnMut(&Self) -> bool) {
         let deadline = Instant::now() + SOON;
         // Most conditions start a process, so constant polling would starve the cluster.
