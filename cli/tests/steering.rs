@@ -218,11 +218,13 @@ fn order(cluster: &Cluster) {
 }
 
 fn times(cluster: &Cluster) {
-    let job = cluster.submit(&["--begin", "now+1500ms"], "true");
+    let job = cluster.submit(&["--begin", "now+1h"], "true");
     let shown = cluster.json(&["show", &job]);
     assert!(shown["reason"].as_str().is_some_and(|reason| reason.starts_with("begins in ")), "{shown}");
     assert!(shown["begin"].is_string() && shown["state"] == "PENDING");
-    cluster.ares(&["wait", &job]).ok();
+    cluster.ares(&["cancel", &job]).ok();
+    let soon = cluster.submit(&["--begin", "now+1500ms"], "true");
+    cluster.ares(&["wait", &soon]).ok();
 
     // On a busy machine the deadline may pass before the submission arrives.
     let mut late = String::new();
