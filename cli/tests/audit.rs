@@ -46,3 +46,17 @@ fn changes_and_refusals_are_told_and_a_copy_proves_them() {
     let hash = trust::hex(&trust::hash(newest.as_bytes()));
     assert_eq!(cluster.json(&["cluster", "status"])[0]["audit_hash"], hash);
 }
+
+#[test]
+fn a_refusal_without_a_leader_is_recorded_later() {
+    let mut cluster = Cluster::start();
+    cluster.join();
+    let at_second = |cluster: &Cluster, command| cluster.ares(&["-s", &cluster.servers[1], command]);
+    at_second(&cluster, "audit").ok();
+    cluster.kill_replica(0);
+    at_second(&cluster, "invite").refused(4, &["no join token was sent"]);
+    // The outage outlasts the first attempt to write the record.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    cluster.restart_replica(0);
+    cluster.until("it is recorded", |cluster| cluster.ares(&["audit"]).out.contains("refused: JOIN_TOKEN_REFUSED"));
+}

@@ -1,9 +1,9 @@
 //! Adds to the audit log what no other command tells: copies of the cluster, changes of the group, refused calls. Each
 //! replica may see those, and the leader writes them.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use proto::client::{Client, Transport};
+use proto::client::{Client, Transport, classify};
 use proto::v1::audit_client::AuditClient;
 use proto::{Identity, error, v1};
 use statemachine::command::Command;
@@ -13,6 +13,9 @@ use super::Api;
 
 /// How long another replica waits for the leader.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a record is retried while there is no leader.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Api {
     /// `user` did this to `subject`. The call goes on meanwhile, and also if the record can't be written: an operator may
@@ -24,14 +27,26 @@ impl Api {
         let note = v1::NoteRequest { user: user.into(), subject: subject.into(), change: change.into() };
         let (api, told) = (self.clone(), format!("{note:?}"));
         drop(tokio::spawn(async move {
-            let written = match api.replica.is_leader() {
-                true => api.write_note(note).await,
-                false => api.pass_note(note).await,
-            };
-            if let Err(error) = written {
+            if let Err(error) = api.deliver_note(note).await {
                 tracing::warn!(%error, told, "the audit log lacks a record");
             }
         }));
+    }
+
+    /// Also retries after an unknown outcome: a duplicate record is better than a missing one.
+    async fn deliver_note(&self, note: v1::NoteRequest) -> Result<(), Status> {
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        loop {
+            let written = match self.replica.is_leader() {
+                true => self.write_note(note.clone()).await,
+                false => self.pass_note(note.clone()).await,
+            };
+            let is_transient = written.clone().is_err_and(|status| classify(&status.into()).is_some());
+            if !is_transient || Instant::now() >= deadline {
+                return written;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
     }
 
     pub(super) async fn write_note(&self, note: v1::NoteRequest) -> Result<(), Status> {
