@@ -87,6 +87,24 @@ async fn replay(state: &mut State, dir: &Path, upto: u64) {
     }
 }
 
+/// Cuts the log before its first purge frame, if it has one: the purged entries are still in the segment. The format is
+/// described in `src/log/frame.rs`.
+fn undo_purge(dir: &Path) {
+    const PURGE: u8 = 4;
+    let path = dir.join("log/000000000001.log");
+    let bytes = fs::read(&path).expect("the first segment");
+    let word = |at: usize| bytes.get(at..)?.first_chunk().copied().map(u32::from_le_bytes);
+    let mut at = 16;
+    while word(at) == Some(0x5EC0_A7E5) {
+        if bytes[at + 20] == PURGE {
+            fs::write(&path, &bytes[..at]).expect("it is cut");
+            fs::remove_file(dir.join("log/durable")).expect("the record of its length");
+            return;
+        }
+        at += 12 + word(at + 4).expect("a length") as usize;
+    }
+}
+
 #[tokio::test]
 #[ignore = "needs ARES_TEST_DATA"]
 async fn a_log_replays_from_its_first_entry_to_the_digest_of_then() {
@@ -94,9 +112,11 @@ async fn a_log_replays_from_its_first_entry_to_the_digest_of_then() {
         let (dir, copy) = (replica.path().join("data"), Snapshot::kept_at(&copy.path().join("copy")).expect("a copy"));
         let identity = Home::lock(&dir).expect("it is free").identity().expect("it is a replica's");
         let mut state = State::new(identity.expect("an identity").cluster.0, Settings::default());
+        let level = opened(&dir).meta.level;
+        undo_purge(&dir);
         replay(&mut state, &dir, copy.manifest.position.index).await;
         assert_eq!(format!("{:032x}", state.digest_from_scratch()), copy.manifest.digest, "{from}");
-        assert_eq!(opened(&dir).meta.level, state.meta.level);
+        assert_eq!(level, state.meta.level);
     }
 }
 
