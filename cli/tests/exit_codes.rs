@@ -204,23 +204,27 @@ fn endless_output_without_a_reader(cluster: &Cluster) {
     assert_eq!(child.wait().expect("it ends").code(), Some(130), "{rest:?}");
 }
 
-/// `run` outlasts an agent that goes away and comes back, and loses none of the output.
+/// `run` reports each outage of an agent, and loses none of the output.
 fn silent_agent(cluster: &mut Cluster) {
-    let (go, errors) = (cluster.path("silent.go"), cluster.path("silent.err"));
-    let script = &format!("echo first; until [ -e '{}' ]; do sleep 0.1; done; echo last; exit 9", go.display());
-    let mut command = cluster.command(&["run", "--gpus", "1", "--", "sh", "-c", script]);
-    let mut child =
-        command.stdout(Stdio::piped()).stderr(std::fs::File::create(&errors).expect("a file")).spawn().expect("starts");
+    let (go, errors) = (cluster.path("silent"), cluster.path("silent.err"));
+    let wait = format!("until [ -e '{}'.$n ]; do sleep 0.1; done", go.display());
+    let script = format!("for n in 1 2; do echo $n; {wait}; done; echo last; exit 9");
+    let mut command = cluster.command(&["run", "--gpus", "1", "--", "sh", "-c", &script]);
+    command.stdout(Stdio::piped()).stderr(std::fs::File::create(&errors).expect("a file"));
+    let mut child = command.spawn().expect("starts");
     let mut out = BufReader::new(child.stdout.take().expect("piped"));
-    let mut first = String::new();
-    out.read_line(&mut first).expect("a line");
-    assert_eq!(first, "first\n");
-    cluster.kill_agent("gpus");
     let stderr = || std::fs::read_to_string(&errors).expect("its messages");
-    let notice = "The agent of gpus does not answer; its output follows when it is back.";
-    cluster.until(notice, |_| stderr().contains(notice));
-    cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
-    std::fs::write(go, "").expect("a file");
+    let notices = || stderr().matches("The agent of gpus does not answer; its output follows when it is back.").count();
+    for outage in ["1", "2"] {
+        let mut line = String::new();
+        out.read_line(&mut line).expect("a line");
+        assert_eq!(line.trim_end(), outage);
+        let before = notices();
+        cluster.kill_agent("gpus");
+        cluster.until("the outage is reported", |_| notices() > before);
+        cluster.agent("gpus", &["--gpus", "sim:dgx1-v100"]);
+        std::fs::write(go.with_extension(outage), "").expect("a file");
+    }
     let rest: Vec<String> = out.lines().map(|line| line.expect("text")).collect();
     assert_eq!((rest, child.wait().expect("it ends").code()), (vec!["last".to_owned()], Some(9)), "{}", stderr());
 }

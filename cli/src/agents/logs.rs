@@ -257,6 +257,7 @@ pub async fn copy(
             tail_bytes,
             permit: source.permit.clone(),
         };
+        let start = offset;
         let failure = match read(&follower.client, &source, request, &mut printer, &mut offset).await {
             Ok(Passed::All) => return Ok(true),
             Ok(Passed::Unread(error)) => {
@@ -278,7 +279,8 @@ pub async fn copy(
         if offset > 0 {
             tail_bytes = 0;
         }
-        if failure.is_none() {
+        if failure.is_none() || offset > start {
+            said = false;
             unheard_since = tokio::time::Instant::now();
         }
         if source.permit.is_some() && failure.as_ref().is_none_or(is_refusal) {
