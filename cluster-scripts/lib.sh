@@ -466,6 +466,9 @@ write_env() {
     fi
   done
   mkdir -p -- "$DIR/bin"
+  if [[ -L $DIR/bin/ares && $(readlink -- "$DIR/bin/ares") != "$ARES" ]]; then
+    say "The cluster's binary changes from $(readlink -- "$DIR/bin/ares") to $ARES. In open shells, run: source $(quoted "$DIR/env")"
+  fi
   ln -sfn -- "$ARES" "$DIR/bin/ares"
   (
     umask 077
