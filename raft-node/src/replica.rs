@@ -302,6 +302,10 @@ impl Replica {
         .await;
     }
 
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.inner.parts.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+    }
+
     fn take_parts(&self) -> Option<Parts> {
         self.inner.parts.lock().unwrap_or_else(PoisonError::into_inner).take()
     }

@@ -15,7 +15,7 @@ use super::Api;
 const PATIENCE: Duration = Duration::from_secs(5);
 /// How long a record is retried while there is no leader.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Api {
     /// `user` did this to `subject`. The call goes on meanwhile, and also if the record can't be written: an operator may
@@ -42,7 +42,7 @@ impl Api {
                 false => self.pass_note(note.clone()).await,
             };
             let is_transient = written.clone().is_err_and(|status| classify(&status.into()).is_some());
-            if !is_transient || Instant::now() >= deadline {
+            if !is_transient || self.replica.is_stopped() || Instant::now() >= deadline {
                 return written;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
