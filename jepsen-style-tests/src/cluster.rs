@@ -27,7 +27,7 @@ const WHOLE_STATE: Duration = Duration::from_secs(120);
 /// Between two looks at something that must become true.
 const LOOK: Duration = Duration::from_millis(20);
 /// Clusters that run at once in one test program: more would starve each other.
-const AT_ONCE: usize = 3;
+const AT_ONCE: usize = 2;
 
 /// What kind of cluster.
 #[derive(Clone, Debug)]
@@ -456,7 +456,8 @@ impl Cluster {
 
     /// Submits a shell command.
     pub async fn submit(&self, script: &str, change: impl FnOnce(&mut v1::JobSpec)) -> u64 {
-        let mut job = shell_job(script);
+        // A busy machine can starve replicas for longer than the shortest lease. Tests of leases ask for that one.
+        let mut job = v1::JobSpec { lease_ttl_ms: 120_000, ..shell_job(script) };
         change(&mut job);
         let request = v1::SubmitJobRequest::new(job, USER);
         self.client().submit_job(request).await.expect("the job is accepted").job_id

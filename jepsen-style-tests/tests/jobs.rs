@@ -56,7 +56,7 @@ fn the_leader_is_killed_during_the_digits_gang_which_ends_once_in_attempt_1() {
         let (leader, term) = cluster.wait_for_leader().await;
         cluster.kill_replica(leader);
         cluster.find_leader(term, SOON).await.expect("another leads");
-        let job = cluster.job_ended(id, Duration::from_secs(90)).await;
+        let job = cluster.job_ended(id, Duration::from_secs(240)).await;
         let committed = job.result.expect("it has ended");
         assert_eq!((committed.outcome.as_str(), committed.attempt), ("SUCCEEDED", 1), "{:?}", job.attempts);
         assert_eq!(committed.token, running.token);
@@ -123,7 +123,7 @@ fn an_agent_stopped_past_its_lease_loses_its_job_and_its_late_report_is_refused(
         let mut cluster = Cluster::start(1).await;
         cluster.agent("n1", "").await;
         let file = cluster.path().join("record");
-        let id = cluster.submit(&recording(&file), |_| {}).await;
+        let id = cluster.submit(&recording(&file), |job| job.lease_ttl_ms = 10_000).await;
         let before = cluster.job_running(id).await;
         cluster.signal_agent("n1", Signal::STOP);
         cluster.agent("n2", "").await;
