@@ -78,7 +78,7 @@ def tasks(options):
             floor = floor_per_s(1_000)
             used = lambda: (machine_cpu_s(), sum(cluster.cpu_all_s()), sum(map(cpu_s, cluster.agents)))
             before, stolen, began = used(), stolen_s(), time.monotonic()
-            array = cluster.ares("submit", "--array", indexes, *first, "--", *command)
+            array = int(subprocess.check_output([ARES, "submit", "--array", indexes, *first, "--", *command], env=cluster.env))
             if subprocess.run([ARES, "wait", str(array)], env=cluster.env, capture_output=True).returncode != 0:
                 sys.exit("not all tasks succeeded")
             per_s = count / (time.monotonic() - began)
