@@ -108,11 +108,11 @@ fn undo_purge(dir: &Path) {
 #[tokio::test]
 #[ignore = "needs ARES_TEST_DATA"]
 async fn a_log_replays_from_its_first_entry_to_the_digest_of_then() {
-    for ((from, replica), (_, copy)) in unpacked("replica").into_iter().zip(unpacked("copy")) {
+    let levels = unpacked("replica").into_iter().map(|(_, intact)| opened(&intact.path().join("data")).meta.level);
+    for (((from, replica), (_, copy)), level) in unpacked("replica").into_iter().zip(unpacked("copy")).zip(levels) {
         let (dir, copy) = (replica.path().join("data"), Snapshot::kept_at(&copy.path().join("copy")).expect("a copy"));
         let identity = Home::lock(&dir).expect("it is free").identity().expect("it is a replica's");
         let mut state = State::new(identity.expect("an identity").cluster.0, Settings::default());
-        let level = opened(&dir).meta.level;
         undo_purge(&dir);
         replay(&mut state, &dir, copy.manifest.position.index).await;
         assert_eq!(format!("{:032x}", state.digest_from_scratch()), copy.manifest.digest, "{from}");
