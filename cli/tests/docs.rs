@@ -136,7 +136,7 @@ fn roles() -> String {
         (Caller::Viewer, "viewers"),
         (Caller::User, "users"),
         (Caller::Owner, "the owners of the job and of its tenant, and operators"),
-        (Caller::Attempt, "the job itself, by its fencing token"),
+        (Caller::Attempt, "the job itself, its user, and operators"),
         (Caller::Operator, "operators"),
         (Caller::Admin, "admins"),
         (Caller::Machine, "agents"),

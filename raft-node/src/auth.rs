@@ -85,14 +85,14 @@ impl AuthLayer {
     fn maybe_behind(&self, request: &Request<Body>) -> Option<Replica> {
         let replica = self.state.as_ref().filter(|replica| !replica.is_leader())?;
         let caller = Rpc::at(request.uri().path())?.rule().caller;
-        (!matches!(caller, Caller::Anyone | Caller::Attempt)).then(|| replica.clone())
+        (caller != Caller::Anyone).then(|| replica.clone())
     }
 
     fn admit(&self, request: &mut Request<Body>) -> Result<(), Status> {
         let (path, headers, met) = (request.uri().path(), request.headers(), request.extensions().get::<Met>());
         self.check_port(headers)?;
         let rpc = Rpc::at(path);
-        // The token that proves a checkpoint is no secret, and jobs that began in an open cluster know of no TLS.
+        // Jobs that began in an open cluster, on a released agent, record their checkpoints without TLS.
         let is_of_job = rpc.is_some_and(|rpc| rpc.rule().caller == Caller::Attempt);
         if self.is_secure && !is_of_job && met.is_none_or(|met| met.via == Via::Exposed) {
             return Err(error::tls_needed());

@@ -29,7 +29,7 @@ pub(crate) fn person(pass: &Pass, state: &State, now_ms: u64) -> Result<Person, 
             if name == ROOT {
                 return Err(format!("root on {machine} is none of the cluster's people"));
             }
-            (name.as_str(), By::Login(machine.to_owned()))
+            (name.as_str(), By::Login(machine.to_owned(), pass.key))
         }
     };
     Ok(Person { name: name.to_owned(), role: state.role_of(name).min(Role::User), by })

@@ -7,7 +7,7 @@ use proto::rpc::Caller;
 use proto::{Failure, Rpc, Secret, error, reason};
 use scheduling::reason::span;
 use statemachine::command::Command;
-use statemachine::people::{ACCOUNTS, ROOT};
+use statemachine::people::ROOT;
 use statemachine::record::Role;
 use statemachine::sight::Reader;
 use statemachine::{Cmd, JobId, Outcome, State, Token};
@@ -33,11 +33,9 @@ impl Person {
         let holds = match &self.by {
             By::Account | By::Key => true,
             By::Job(_, attempt) => state.leases.contains(attempt),
-            By::Login(machine) => {
-                state.access.get(machine).is_some_and(|known| known.user == ACCOUNTS && known.ends_ms > now_ms)
-            }
-            By::Token(name) => {
-                state.access.get(name).is_some_and(|token| token.user == self.name && token.ends_ms > now_ms)
+            // By the secret, since a new token can take the name of a revoked one.
+            By::Login(_, secret) | By::Token(_, secret) => {
+                state.token_of(secret).is_some_and(|(_, token)| token.ends_ms > now_ms)
             }
         };
         holds && state.role_of(&self.name) > Role::None
@@ -52,12 +50,12 @@ impl Person {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum By {
     Account,
-    /// An access token of this name.
-    Token(String),
+    /// An access token: its name, and the hash of its secret.
+    Token(String, [u8; 32]),
     /// The pass of a job, for the attempt with this fencing token.
     Job(JobId, Token),
-    /// The account on a machine where people log in, by the machine's name among the tokens.
-    Login(String),
+    /// The account on a machine where people log in, by the machine's name among the tokens and its key.
+    Login(String, [u8; 32]),
     /// The join token, or a replica's certificate: both come with the CA's key.
     Key,
 }
@@ -66,9 +64,9 @@ impl std::fmt::Display for Person {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.by {
             By::Account => write!(f, "{} (by the account on a replica's machine)", self.name),
-            By::Token(token) => write!(f, "{} (by the token {token:?})", self.name),
+            By::Token(token, _) => write!(f, "{} (by the token {token:?})", self.name),
             By::Job(job, _) => write!(f, "{} (by the pass of job {job})", self.name),
-            By::Login(machine) => write!(f, "{} (by the account on {machine})", self.name),
+            By::Login(machine, _) => write!(f, "{} (by the account on {machine})", self.name),
             By::Key => write!(f, "{} (by the cluster's join token or key)", self.name),
         }
     }
@@ -79,8 +77,8 @@ impl By {
     fn more(&self) -> &'static str {
         match self {
             By::Job(..) => "as you are outside of your jobs",
-            By::Login(_) => "as you are with a token, which ares login gets",
-            By::Account | By::Token(_) | By::Key => "as you are without this token",
+            By::Login(..) => "as you are with a token, which ares login gets",
+            By::Account | By::Token(..) | By::Key => "as you are without this token",
         }
     }
 }
@@ -164,7 +162,7 @@ impl Shown {
                 return Err(login(format!("the token {name:?} ended {ago} ago; it stood for {user}")));
             }
             let role = known.role.min(state.role_of(&known.user));
-            return Ok(Person { name: known.user.clone(), role, by: By::Token(name.to_owned()) });
+            return Ok(Person { name: known.user.clone(), role, by: By::Token(name.to_owned(), known.secret) });
         }
         let Some(Account { name, is_system }) = self.account.as_ref().filter(|_| self.machine.is_none()) else {
             return Err(login("the call shows no token, and comes from no account of a replica's machine".to_owned()));
@@ -261,7 +259,9 @@ fn read(said: &HeaderValue) -> (Option<trust::Role>, Option<[u8; 32]>, Option<Ac
 /// The person behind the call, if its rule asks for one; or the refusal.
 pub(crate) fn judge(rpc: Rpc, shown: &Shown, state: &State, now_ms: u64) -> Result<Option<Person>, Status> {
     let needed = match rpc.rule().caller {
-        Caller::Anyone | Caller::Attempt => return Ok(None),
+        Caller::Anyone => return Ok(None),
+        // `api::checkpoints` decides, since it depends on the attempt.
+        Caller::Attempt => return Ok(shown.person(state, now_ms).ok()),
         // The output of a job in a partner cluster takes a permit, as at an agent.
         _ if matches!(rpc, Rpc::AgentLogsReadLog | Rpc::AgentFilesFetchFiles) => return Ok(None),
         Caller::Machine | Caller::Invited | Caller::Replica => {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use proto::client::{CA, CLUSTER, JOIN_TOKEN, PASS_ON, PROVEN};
-use proto::rpc::{Caller, Proof};
+use proto::rpc::Proof;
 use proto::v1::agents_client::AgentsClient;
 use proto::v1::cluster_client::ClusterClient;
 use proto::v1::jobs_client::JobsClient;
@@ -162,37 +162,6 @@ async fn every_call_is_refused_to_whom_its_rule_says() {
     running.stop().await;
 }
 
-/// A caller of a secure cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
-    /// With another cluster's token.
-    Stranger,
-    Person(Role),
-    Agent,
-    Replica,
-}
-
-/// The reason why a secure cluster refuses this caller; empty: it does not.
-fn refusal(kind: Kind, rpc: Rpc) -> &'static str {
-    let (login, role, join) = (reason::LOGIN_NEEDED.name, reason::ROLE_NEEDED.name, reason::JOIN_TOKEN_REFUSED.name);
-    let needed = match rpc.rule().caller {
-        Caller::Anyone | Caller::Attempt => return "",
-        Caller::Machine if kind == Kind::Agent => return "",
-        Caller::Machine | Caller::Invited | Caller::Replica => return if kind == Kind::Replica { "" } else { join },
-        Caller::Viewer => Role::Viewer,
-        Caller::User | Caller::Owner => Role::User,
-        Caller::Operator => Role::Operator,
-        Caller::Admin => Role::Admin,
-    };
-    // Their service refuses them to tokens that are no admin's.
-    let changes_tokens = matches!(rpc, Rpc::PeopleCreateToken | Rpc::PeopleRevokeToken);
-    match kind {
-        Kind::Stranger | Kind::Agent => login,
-        Kind::Person(has) if has < needed || changes_tokens && has < Role::Admin => role,
-        Kind::Person(_) | Kind::Replica => "",
-    }
-}
-
 async fn make_token(at: &Running, role: Role) -> AccessToken {
     token_of(at, role.name(), role).await
 }
@@ -227,7 +196,11 @@ pub async fn founded(dir: &Path) -> Running {
 }
 
 pub fn encrypted(at: &Running, tls: Tls) -> Channel {
-    let to = Endpoint::from_shared(format!("http://{}", at.api_addr)).expect("an address");
+    encrypted_to(&at.api_addr, tls)
+}
+
+pub fn encrypted_to(address: &str, tls: Tls) -> Channel {
+    let to = Endpoint::from_shared(format!("http://{address}")).expect("an address");
     let mut tcp = hyper_util::client::legacy::connect::HttpConnector::new();
     tcp.set_nodelay(true);
     let encrypt = move |io| wire::encrypt(io, tls, trust::Role::Replica, SOON);
@@ -249,33 +222,6 @@ pub async fn certificate(at: &Running, replica: bool) -> Certificate {
 async fn certified(at: &Running, replica: bool) -> Tls {
     let own = certificate(at, replica).await;
     Tls::of_machine(at.replica.tls().expect("secure").ca(), &own).expect("a certificate")
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_secure_cluster_admits_each_caller_to_what_its_role_allows() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let running = founded(&dir.path().join("first")).await;
-    let plain = Tls::of_client(running.replica.tls().expect("secure").ca()).expect("a client");
-    let stranger = AccessToken::new(plain.ca(), "0".repeat(32));
-    let mut callers = vec![(Kind::Stranger, plain.clone(), Some(stranger))];
-    for role in [Role::Viewer, Role::User, Role::Operator, Role::Admin] {
-        callers.push((Kind::Person(role), plain.clone(), Some(make_token(&running, role).await)));
-    }
-    callers.push((Kind::Agent, certified(&running, false).await, None));
-    callers.push((Kind::Replica, certified(&running, true).await, None));
-    let refusals = [reason::LOGIN_NEEDED, reason::ROLE_NEEDED, reason::JOIN_TOKEN_REFUSED, reason::TLS_NEEDED];
-    for (kind, tls, token) in callers {
-        let channel = encrypted(&running, tls);
-        let bearer = token.map(|token| format!("Bearer {}", token.expose()));
-        let says: Vec<_> = bearer.iter().map(|bearer| ("authorization", bearer.as_str())).collect();
-        let elsewhere = [".AgentLogs/", ".AgentFiles/", ".AgentSteps/", ".Peer/"];
-        for rpc in Rpc::ALL.iter().copied().filter(|rpc| !elsewhere.iter().any(|other| rpc.path().contains(other))) {
-            let found = reason_of(call(&channel, rpc, &says).await);
-            let found = refusals.iter().find(|refusal| refusal.name == found).map_or("", |refusal| refusal.name);
-            assert_eq!(found, refusal(kind, rpc), "{rpc:?} as {kind:?}");
-        }
-    }
-    running.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

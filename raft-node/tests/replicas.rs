@@ -1,6 +1,7 @@
 //! Replicas, their log and their API. One program, since each links for seconds and waits for minutes.
 
 mod agents;
+mod authorization;
 mod backup;
 mod callers;
 mod connections;

@@ -64,6 +64,7 @@ impl State {
     }
 
     /// Whether the author of a command has this role. In an open cluster names are not proven, and none has a role.
+    /// If a user's command depends on this, [`State::restrict_to`] must check it too.
     pub(crate) fn is_at_least(&self, role: Role, name: &str) -> bool {
         !self.people.is_empty() && self.role_of(name) >= role
     }

@@ -15,7 +15,7 @@ use scheduling::plan::Cache;
 use statemachine::command::{Command, NewOrder, UpdateJob};
 use statemachine::record::{HistoryRow, Phase};
 use statemachine::storage::{StateImage, StorageError};
-use statemachine::{JobId, RequestId, State, TaskKey, Token};
+use statemachine::{Cmd, JobId, RequestId, State, TaskKey};
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -65,7 +65,8 @@ impl v1::jobs_server::Jobs for Api {
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person.as_ref(), &request.user)?;
         let (submit, checkpoints) = self.again(&request, &user).await?;
-        let reply = self.submit(person.as_ref(), submissions::command(id, user, submit)).await?;
+        let submission = self.restricted(person.as_ref(), submissions::command(id, user, submit))?;
+        let reply = self.submit(person.as_ref(), submission).await?;
         Ok(Response::new(v1::SubmitJobReply { checkpoints: checkpoints.into_iter().collect(), ..reply }))
     }
 
@@ -128,10 +129,11 @@ impl v1::jobs_server::Jobs for Api {
         let needs = needs.map(super::needs::read).transpose()?;
         let has_needs = needs.is_some();
         let nice = spec::new_nice(nice)?;
-        let (id, user) = self.owner(person, &request_id, JobId(job_id), &user)?;
+        let (id, user) = self.owner(person.clone(), &request_id, JobId(job_id), &user)?;
         let order = NewOrder { priority, class: priority_class, nice };
         let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs };
-        self.commit(Some(id), user, Command::UpdateJob(update)).await?;
+        let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };
+        self.committed(self.replica.propose(self.restricted(person.as_ref(), cmd)?).await)?;
         let changed = has_needs.then(|| self.replica.look(|state| Made::of(state, JobId(job_id)))).flatten();
         let hopeless = changed.map(|job| self.hopeless(&job)).unwrap_or_default();
         Ok(Response::new(v1::UpdateJobReply { hopeless }))
@@ -141,9 +143,7 @@ impl v1::jobs_server::Jobs for Api {
         &self,
         request: Request<v1::RecordCheckpointRequest>,
     ) -> Result<Response<v1::RecordCheckpointReply>, Status> {
-        let v1::RecordCheckpointRequest { request_id, token, path, step } = request.into_inner();
-        let id = requests::request_id(&request_id)?;
-        self.commit(Some(id), String::new(), Command::Checkpoint { token: Token(token), path, step }).await?;
+        self.checkpoint(request).await?;
         Ok(Response::new(v1::RecordCheckpointReply {}))
     }
 
@@ -176,6 +176,8 @@ impl v1::jobs_server::Jobs for Api {
         let user = requests::user(person.as_ref(), &request.user)?;
         let submit = spec::submit(*request.job.unwrap_or_default(), self.replica.level())?;
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
+        let body = Command::SubmitJob(Box::new(submit.clone()));
+        self.restricted(person.as_ref(), Cmd { request: None, actor: user.clone(), body })?;
         let why = self.preview(state, user, submit).await;
         why.map(Response::new).map_err(|refusal| explained(refusal, person.as_ref()))
     }

@@ -5,6 +5,7 @@ mod again;
 mod agents;
 pub mod attached;
 mod audit;
+mod checkpoints;
 mod chosen;
 mod cluster;
 mod etcd;

@@ -9,13 +9,13 @@ use proto::{error, reason, v1};
 use statemachine::command::Command;
 use statemachine::people::{ACCOUNTS, CreateToken, NEWCOMERS, few};
 use statemachine::record::{AccessToken, Role};
-use statemachine::{JobId, RequestId, SessionId, State, TenantId, UserId};
+use statemachine::{Cmd, JobId, RequestId, SessionId, State, TenantId, UserId};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::operate::Author;
 use super::requests::request_id;
-use super::{Api, Committed};
+use super::{Api, Committed, status};
 use crate::people::{By, Person, explained};
 
 /// Longest life of a token, in ms: ten years.
@@ -105,6 +105,17 @@ impl Api {
         done.map_err(|refusal| explained(refusal, Some(person)))
     }
 
+    /// The command, limited to the role of the caller's credential.
+    pub(super) fn restricted(&self, person: Option<&Person>, mut cmd: Cmd) -> Result<Cmd, Status> {
+        let Some(Person { role, .. }) = person else { return Ok(cmd) };
+        if let Err(rejection) = self.replica.look(|state| state.restrict_to(*role, &mut cmd)) {
+            // A follower's state may be stale.
+            self.context()?;
+            return Err(explained(status::rejected(&rejection), person));
+        }
+        Ok(cmd)
+    }
+
     /// Refuses callers without rights over the job, and says how the cluster knew them. `apply` judges all others once
     /// more, since roles and a tenant's owners may change until then. A token's role and a job's owner never do.
     pub(super) fn check_owner(&self, person: Option<&Person>, job: JobId) -> Result<(), Status> {
@@ -126,7 +137,9 @@ impl Api {
 
     /// The same for a session, whose owner never changes either.
     pub(super) fn check_session(&self, person: Option<&Person>, session: SessionId) -> Result<(), Status> {
-        let Some(person) = person.filter(|person| person.role < Role::Operator) else { return Ok(()) };
+        // A stream of keep-alives can outlive the role that it began with.
+        let role = |person: &Person| person.role.min(self.replica.look(|state| state.role_of(&person.name)));
+        let Some(person) = person.filter(|person| role(person) < Role::Operator) else { return Ok(()) };
         self.context()?;
         self.replica.look(|state| match state.sessions.get(&session) {
             None if session.0 >= state.meta.next_session => {
@@ -223,7 +236,7 @@ impl v1::people_server::People for Api {
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
         let (person, author) = (person(&request)?, Author::of(&request));
         let v1::RevokeTokenRequest { request_id: id, name } = request.into_inner();
-        if person.by != By::Token(name.clone()) {
+        if !matches!(&person.by, By::Token(own, _) if *own == name) {
             check_tokens_maker(&person)?;
         }
         let done = self.commit_by(&person, request_id(&id)?, Command::RevokeToken { name: name.clone() }).await?;

@@ -1,20 +1,29 @@
-//! Checkpoint: an attempt records where a later one can resume. The attempt's token authorizes it until the lease
-//! closes. This includes the time in which the attempt drains, when most checkpoints are made.
+//! Checkpoint: an attempt records where a later one can resume. It counts until the lease closes, which includes the time
+//! in which the attempt drains. From level 3 on, an agent may still relay one for a lost attempt until the next is granted.
 //!
 //! Refuses TOKEN_STALE; INVALID_SPEC (the path). Changes no key.
 
 use crate::command::{Code, Rejection, Reply};
-use crate::ctx::DONE;
-use crate::id::Token;
-use crate::record::Checkpoint;
+use crate::ctx::{Ctx, DONE};
+use crate::id::{NodeId, TaskKey, Token};
+use crate::record::{Checkpoint, VerdictKind};
 use crate::state::State;
 
 /// Longest path. Kernels allow 4 KiB, but each task in memory may hold a path.
 const CHECKPOINT_BYTES: usize = 1_024;
 
-pub(super) fn apply(state: &mut State, token: Token, path: &str, step: u64) -> Result<Reply, Rejection> {
-    let stale = || Rejection::new(Code::TokenStale, format!("token {token} names no live lease: the attempt is over"));
-    let lease = &state.leases.get(&token).ok_or_else(stale)?.value;
+/// The actor of a checkpoint that an agent relays.
+pub const RELAY_ACTOR: &str = "checkpoint relay";
+
+pub(super) fn apply(state: &mut State, ctx: &Ctx<'_>, token: Token, path: &str, step: u64) -> Result<Reply, Rejection> {
+    let (task, attempt, _) = state.checkpointing_attempt(token, ctx.actor == RELAY_ACTOR)?;
+    check_checkpoint_path(path)?;
+    let checkpoint = Checkpoint { path: path.to_owned(), attempt, clock_ms: state.meta.real_ms(), step };
+    state.tasks.update(&task, |task| task.value.checkpoint = Some(checkpoint.into()));
+    DONE
+}
+
+pub fn check_checkpoint_path(path: &str) -> Result<(), Rejection> {
     if path.is_empty() || path.len() > CHECKPOINT_BYTES {
         let detail = format!("path has {} bytes, must have 1 to {CHECKPOINT_BYTES}", path.len());
         return Err(Rejection::new(Code::InvalidSpec, detail));
@@ -22,8 +31,29 @@ pub(super) fn apply(state: &mut State, token: Token, path: &str, step: u64) -> R
     if path.chars().any(char::is_control) {
         return Err(Rejection::new(Code::InvalidSpec, "path has a control character"));
     }
-    let checkpoint = Checkpoint { path: path.to_owned(), attempt: lease.attempt, clock_ms: state.meta.real_ms(), step };
-    let task = lease.task;
-    state.tasks.update(&task, |task| task.value.checkpoint = Some(checkpoint.into()));
-    DONE
+    Ok(())
+}
+
+impl State {
+    /// The task, number and nodes of the attempt with this token, if it may record a checkpoint.
+    pub fn checkpointing_attempt(
+        &self,
+        token: Token,
+        is_relayed: bool,
+    ) -> Result<(TaskKey, u32, Vec<NodeId>), Rejection> {
+        if let Some(lease) = self.leases.get(&token).map(|lease| &lease.value) {
+            return Ok((lease.task, lease.attempt, lease.parts.iter().map(|part| part.node).collect()));
+        }
+        let find_lost = || {
+            self.tasks.iter().find_map(|(key, task)| {
+                let row =
+                    task.value.attempts.back().filter(|row| row.token == token && row.verdict == VerdictKind::Lost)?;
+                let is_latest = row.attempt == task.value.attempt && task.value.result.is_none();
+                is_latest.then(|| (*key, row.attempt, row.nodes.to_vec()))
+            })
+        };
+        let stale =
+            || Rejection::new(Code::TokenStale, format!("token {token} names no live lease: the attempt is over"));
+        (is_relayed && self.meta.level >= 3).then(find_lost).flatten().ok_or_else(stale)
+    }
 }

@@ -4,6 +4,7 @@
 //! A command checks everything before it changes anything, so a refused command has changed nothing.
 
 mod abroad;
+mod authorize;
 mod calendar;
 mod cancel;
 mod cancel_tasks;
@@ -51,6 +52,7 @@ mod traced;
 mod txn;
 mod update;
 
+pub use checkpoint::{RELAY_ACTOR, check_checkpoint_path};
 pub use gpu_health::RELEASED;
 pub use names::GANG_NODES;
 pub use node_remove::REMOVED;
@@ -214,7 +216,7 @@ impl State {
             Command::Restore { generation, within_ms } => restore::apply(self, ctx, generation, within_ms),
             Command::SetPolicy(set) => policy::set(self, &set),
             Command::Preempt(preempt) => preempt::apply(self, ctx, &preempt),
-            Command::Checkpoint { token, path, step } => checkpoint::apply(self, token, &path, step),
+            Command::Checkpoint { token, path, step } => checkpoint::apply(self, ctx, token, &path, step),
             Command::CreateReservation(create) => reservation::create(self, ctx, &create),
             Command::EndReservation { name } => reservation::end(self, &name),
             Command::RemoveNode { node } => node_remove::apply(self, ctx, node),

@@ -134,9 +134,16 @@ pub(super) fn find(state: &State, name: &str) -> Result<TenantId, Rejection> {
 
 /// In a secure cluster, refuses a user whom the members of the tenant, or of one above it, do not include.
 pub(super) fn check_member(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
+    if state.people.is_empty() || state.manages(user, tenant) {
+        return Ok(());
+    }
+    check_member_as_user(state, user, tenant)
+}
+
+pub(super) fn check_member_as_user(state: &State, user: &str, tenant: TenantId) -> Result<(), Rejection> {
     let takes = |policy: &Policy| policy.members.is_empty() || policy.members.iter().any(|member| member == user);
     let refuses = state.tenant_chain(tenant).find(|(_, above)| !takes(&above.policy));
-    let Some((id, closed)) = refuses.filter(|_| !state.people.is_empty() && !state.manages(user, tenant)) else {
+    let Some((id, closed)) = refuses.filter(|_| state.owners_of(tenant).all(|owner| owner != user)) else {
         return Ok(());
     };
     let members = few(closed.policy.members.iter().map(String::as_str));

@@ -30,7 +30,8 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
     let mut spec = job.spec.clone();
     if let Some(limit_ms) = update.limit_ms {
         let lease = token.and_then(|token| state.leases.get(&token));
-        spec.limit_ms = another_limit(state, ctx.actor, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
+        let is_operator = state.is_at_least(Role::Operator, ctx.actor);
+        spec.limit_ms = another_limit(state, is_operator, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
     }
     let judged = update.needs.as_ref().map(|new| needs::judge(state, (id, job), new, &mut spec)).transpose()?;
     let judged = judged.unwrap_or_default();
@@ -76,9 +77,9 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
 }
 
 /// The time limit that the job gets if `asked_ms` is wanted. `lease`: it runs.
-fn another_limit(
+pub(super) fn another_limit(
     state: &State,
-    actor: &str,
+    is_operator: bool,
     (id, job): (JobId, &Job),
     lease: Option<&Lease>,
     asked_ms: u64,
@@ -86,7 +87,7 @@ fn another_limit(
     if let Some(wrong) = submit::wrong_limit(asked_ms) {
         return Err(Rejection::new(Code::InvalidSpec, wrong));
     }
-    let by_operator = lease.is_some() && state.is_at_least(Role::Operator, actor);
+    let by_operator = lease.is_some() && is_operator;
     let limit_ms = if by_operator { asked_ms } else { submit::time_limit(state, asked_ms, job.tenant)? };
     let present_ms = job.spec.limit_ms;
     if limit_ms == present_ms {

@@ -23,7 +23,10 @@ impl Api {
     pub(super) fn submission(&self, person: Option<&Person>, request: v1::SubmitJobRequest) -> Result<Cmd, Status> {
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person, &request.user)?;
-        Ok(command(id, user, spec::submit(*request.job.unwrap_or_default(), self.replica.level())?))
+        self.restricted(
+            person,
+            command(id, user, spec::submit(*request.job.unwrap_or_default(), self.replica.level())?),
+        )
     }
 
     pub(super) async fn submit_one(

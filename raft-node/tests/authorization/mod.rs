@@ -1,0 +1,222 @@
+//! Every RPC and route, with every kind of credential, on the caller's own objects and on another user's.
+
+mod site;
+mod table;
+
+use std::time::Duration;
+
+use proto::client::CLUSTER;
+use proto::{Failure, Rpc, etcdserverpb, v1};
+use statemachine::command::SetTenant;
+use statemachine::record::Role;
+use statemachine::{Command, JobId};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tonic::client::Grpc;
+use tonic::transport::Channel;
+use tonic::{Request, Status, Streaming};
+use tonic_prost::ProstCodec;
+
+use self::site::{Credential, HOUR_MS, Kind, Site};
+use self::table::Access;
+use crate::callers::{encrypted_to, run};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// EPOCH_STALE is the refusal for another machine's node.
+const DENIED: [&str; 6] =
+    ["LOGIN_NEEDED", "ROLE_NEEDED", "JOIN_TOKEN_REFUSED", "TLS_NEEDED", "NOT_OWNER", "EPOCH_STALE"];
+
+/// Whether the credential has this access to alice's objects.
+fn allows(access: Access, Credential { kind, name, role, .. }: &Credential) -> bool {
+    let is_owner = *name == "alice" && *role >= Role::User;
+    let is_own_agent = *name == "alice" && *kind == Kind::Agent;
+    match access {
+        Access::Public => true,
+        Access::AtLeast(needed) => *role >= needed,
+        Access::OwnerOr(needed) => is_owner || *role >= needed,
+        Access::OwnerOnly => is_owner,
+        Access::Attempt => is_owner || is_own_agent || *role >= Role::Operator,
+        Access::Agents => matches!(kind, Kind::Agent | Kind::Replica | Kind::JoinToken),
+        Access::OwnAgent => is_own_agent,
+        Access::Replicas => matches!(kind, Kind::Replica | Kind::JoinToken),
+        Access::Peers => *kind == Kind::Replica,
+        Access::Permit => false,
+    }
+}
+
+struct Caller<'a> {
+    site: &'a Site,
+    credential: &'a Credential,
+    api: Channel,
+    peer: Channel,
+}
+
+impl<'a> Caller<'a> {
+    fn all(site: &'a Site) -> impl Iterator<Item = Self> {
+        site.credentials.iter().map(move |credential| {
+            let to = |address: &str| encrypted_to(address, credential.tls.clone());
+            Self { site, credential, api: to(&site.running.api_addr), peer: to(&site.running.replica.peer().peer_addr) }
+        })
+    }
+
+    async fn send(&self, rpc: Rpc, message: impl prost::Message + 'static) -> Result<Streaming<()>, Status> {
+        let mut request = Request::new(tokio_stream::once(message));
+        let replica = &self.site.running.replica;
+        let target = [(CLUSTER, replica.cluster().to_string()), ("ares-replica", replica.id().to_string())];
+        for (key, value) in target.iter().chain(&self.credential.header) {
+            request.metadata_mut().insert(*key, value.parse().unwrap());
+        }
+        let mut grpc = Grpc::new(if table::of_rpc(rpc) == Access::Peers { &self.peer } else { &self.api }.clone());
+        grpc.ready().await.unwrap();
+        let response = grpc.streaming(request, rpc.path().parse().unwrap(), ProstCodec::default());
+        Ok(tokio::time::timeout(TIMEOUT, response).await.unwrap()?.into_inner())
+    }
+
+    /// Makes the call on an object of alice, or with an empty request if it has no owner.
+    async fn call(&self, rpc: Rpc) -> Result<Streaming<()>, Status> {
+        use Rpc::*;
+        let Site { job_id, token, node_id, .. } = *self.site;
+        let (request_id, user, name) = (proto::request_id(), "alice".to_owned(), "lock".to_owned());
+        let session = async || self.site.session().await;
+        // Requests that begin with the same fields share an arm.
+        match rpc {
+            JobsCancelJob | JobsHoldJob | JobsReleaseJob | JobsRequeueJob | JobsUpdateJob | JobsResubmitJob => {
+                self.send(rpc, v1::SteerJobRequest { request_id, job_id, user }).await
+            }
+            JobsCancelTasks | JobsHoldTasks | JobsReleaseTasks => {
+                self.send(rpc, v1::SteerJobRequest { request_id, job_id, ..Default::default() }).await
+            }
+            JobsWatchJob | JobsPermitSteps => self.send(rpc, v1::WatchJobRequest { job_id, output: true }).await,
+            JobsRecordCheckpoint => {
+                self.send(rpc, v1::RecordCheckpointRequest { request_id, token, path: name, step: 1 }).await
+            }
+            LocksEndSession | LocksAcquire | LocksRelease => {
+                self.send(rpc, v1::AcquireRequest { request_id, session_id: session().await, name }).await
+            }
+            LocksKeepAlive | EtcdLeaseLeaseRevoke | EtcdLeaseLeaseKeepAlive => {
+                let mut responses =
+                    self.send(rpc, etcdserverpb::LeaseRevokeRequest { id: session().await.cast_signed() }).await?;
+                responses.message().await.map(|_| responses)
+            }
+            AgentsReport | AgentsReportHealth | AgentsSeek => {
+                self.send(rpc, v1::ReportRequest { node_id, epoch: 1, items: vec![] }).await
+            }
+            _ => self.send(rpc, ()).await,
+        }
+    }
+}
+
+fn reason<T>(response: Result<T, Status>) -> String {
+    response.err().map(|status| Failure::from(status).reason).unwrap_or_default()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_rpc_is_authorized_by_the_credential() {
+    let (site, mut wrong) = (Site::start().await, Vec::new());
+    for caller in Caller::all(&site) {
+        let Credential { kind, name, role, .. } = caller.credential;
+        for rpc in Rpc::ALL.iter().copied() {
+            let (access, response) = (table::of_rpc(rpc), caller.call(rpc).await.map(drop));
+            let is_denied =
+                access == Access::Permit && response.is_err() || DENIED.contains(&&*reason(response.clone()));
+            if is_denied == allows(access, caller.credential) {
+                wrong.push(format!(
+                    "{rpc:?} by {kind:?} of {name:?} as {role:?}: {:?}",
+                    response.map_err(Failure::from)
+                ));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    site.running.stop().await;
+}
+
+async fn http(site: &Site, request: &str, header: &str, body: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(&site.running.api_addr).await.unwrap();
+    let head = format!(
+        "{request} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n{header}"
+    );
+    stream.write_all(format!("{head}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes()).await.unwrap();
+    stream
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_route_is_authorized_by_the_credential() {
+    let (site, mut wrong, mut text) = (Site::start().await, Vec::new(), String::new());
+    http(&site, "GET /openapi.json", "", "").await.read_to_string(&mut text).await.unwrap();
+    let document: serde_json::Value = serde_json::from_str(text.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let paths = document["paths"].as_object().unwrap();
+    let routes = paths.iter().flat_map(|(path, it)| it.as_object().unwrap().keys().map(move |method| (method, path)));
+    for (method, path) in routes {
+        let (access, body) = table::of_route(method, path);
+        let job_id = if path.ends_with("/resubmit") { site.ended_job().await } else { site.job_id };
+        let path = path.replace("{id}", &job_id.to_string()).replace("{name}", "alice").replace("{index}", "0");
+        let request = format!("{} {}", method.to_uppercase(), path.replace("{path}", "file"));
+        for credential in site.credentials.iter().filter(|it| !matches!(it.kind, Kind::Agent | Kind::Replica)) {
+            let Credential { kind, name, role, header, .. } = credential;
+            let header = header.as_ref().map(|(key, value)| format!("{key}: {value}\r\n")).unwrap_or_default();
+            let (mut response, mut line) = (http(&site, &request, &header, body).await, *b"HTTP/1.1 000");
+            tokio::time::timeout(TIMEOUT, response.read_exact(&mut line)).await.unwrap().unwrap();
+            if (line.ends_with(b"401") || line.ends_with(b"403")) == allows(access, credential) {
+                wrong.push(format!("{request} by {kind:?} of {name:?} as {role:?}: {}", line.escape_ascii()));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    site.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_user_credential_of_an_admin_has_no_operator_privileges() {
+    let site = Site::start().await;
+    let (members, default_limit_ms) = (Some(vec!["carol".into()]), Some(HOUR_MS));
+    let closed = SetTenant { name: "default".into(), members, default_limit_ms, ..Default::default() };
+    run(&site.running, Command::SetTenant(closed.into())).await;
+    let job_id = site.job_id;
+    let update =
+        |ms| v1::UpdateJobRequest { request_id: proto::request_id(), job_id, limit_ms: Some(ms), ..Default::default() };
+    let body = v1::Body { argv: vec!["true".into()], ..Default::default() };
+    let submit = || v1::SubmitJobRequest::new(v1::JobSpec { body: Some(body.clone()), ..Default::default() }, "");
+    for (role, extension, submission, limit_ms) in
+        [(Role::User, "ROLE_NEEDED", "TENANT_DENIED", HOUR_MS), (Role::Operator, "", "", 0)]
+    {
+        for caller in Caller::all(&site).filter(|it| (it.credential.name, it.credential.role) == ("alice", role)) {
+            assert_eq!(reason(caller.send(Rpc::JobsUpdateJob, update(9 * HOUR_MS)).await), extension);
+            caller.send(Rpc::JobsUpdateJob, update(0)).await.unwrap();
+            assert_eq!(site.running.replica.state().jobs.get(&JobId(job_id)).unwrap().value.spec.limit_ms, limit_ms);
+            for rpc in [Rpc::JobsSubmitJob, Rpc::JobsPreviewJob] {
+                assert_eq!(reason(caller.send(rpc, submit()).await), submission, "{rpc:?}");
+            }
+            assert_eq!(reason(caller.call(Rpc::JobsResubmitJob).await), submission);
+        }
+    }
+    site.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn refused_checkpoints_write_no_entries() {
+    let site = Site::start().await;
+    let caller = Caller::all(&site).find(|caller| caller.credential.name == "mallory").unwrap();
+    let index = || site.running.replica.look(|state| state.meta.applied.index);
+    let before = index();
+    for token in 1..=50 {
+        let request = v1::RecordCheckpointRequest { request_id: proto::request_id(), token, path: "x".into(), step: 0 };
+        caller.send(Rpc::JobsRecordCheckpoint, request).await.unwrap_err();
+    }
+    assert!(index() < before + 10, "only ticks and the audit log's summary");
+    site.running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_stream_ends_when_a_new_token_takes_the_name_of_its_own() {
+    let mut site = Site::start().await;
+    let caller =
+        Caller::all(&site).find(|it| (it.credential.name, it.credential.role) == ("alice", Role::Admin)).unwrap();
+    let mut updates = caller.call(Rpc::JobsWatchJob).await.unwrap();
+    let _connection = caller.api;
+    run(&site.running, Command::RevokeToken { name: "alice-admin".into() }).await;
+    site.add_token("alice", Role::Admin).await;
+    let end = async { while updates.message().await.unwrap().is_some() {} };
+    tokio::time::timeout(TIMEOUT, end).await.expect("the stream ends");
+    site.running.stop().await;
+}

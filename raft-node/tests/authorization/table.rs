@@ -1,0 +1,100 @@
+//! Who may make each call, written down independently of `proto::rpc`. A new RPC without a row does not compile, and a new
+//! route without one fails the test.
+
+use proto::Rpc;
+use statemachine::record::Role::{self, Admin, Operator, User, Viewer};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// No credential; the request may carry a secret of its own.
+    Public,
+    AtLeast(Role),
+    /// The object's owner as a user, or anyone with this role.
+    OwnerOr(Role),
+    OwnerOnly,
+    /// The job's owner, operators, and the agent that runs it.
+    Attempt,
+    Agents,
+    /// The agent of the node that the request names.
+    OwnAgent,
+    Replicas,
+    /// A replica's certificate on the peer port.
+    Peers,
+    /// Agents serve it and take permits alone, which WatchJob and PermitSteps issue.
+    Permit,
+}
+
+#[rustfmt::skip]
+pub fn of_rpc(rpc: Rpc) -> Access {
+    use Rpc::*;
+    match rpc {
+        ClusterStatus | InvitationsAccept | InvitationsAcceptLogin | PartnersMeet | PartnersTell | PartnersDepart
+        | PartnersSettle | PartnersReadGuestLog | PartnersFetchGuestFiles | PartnersEstimate | PartnersGlance
+        | EtcdClusterMemberList | EtcdMaintenanceAlarm | EtcdMaintenanceStatus | EtcdAuthAuthenticate => Access::Public,
+
+        JobsGetJob | JobsListJobs | JobsListTasks | JobsWhyJob | KeyspaceGet | KeyspaceWatch | LocksValidate
+        | MetricsScrape | OverviewsGetOverview | ClusterListNodes | ClusterListUnheard | TenantsListTenants
+        | TenantsListPriorities | TenantsGetPolicy | TenantsListLicenses | TenantsListPartitions
+        | ReservationsListReservations | ReportsGetUsage | ReportsGetIdle | ReportsGetService | PeopleListPeople
+        | PeopleListTokens | ClustersListClusters | ClustersFindGuest | ClustersAskElsewhere | ClustersListJobsElsewhere
+        | EtcdKVRange | EtcdWatchWatch | EtcdLeaseLeaseTimeToLive => Access::AtLeast(Viewer),
+
+        JobsSubmitJob | JobsSubmitJobs | JobsPreviewJob | LocksOpenSession | EtcdKVPut | EtcdKVDeleteRange | EtcdKVTxn
+        | EtcdLeaseLeaseGrant => Access::AtLeast(User),
+
+        // WatchJob: with a permit for the output.
+        JobsCancelJob | JobsCancelTasks | JobsHoldJob | JobsReleaseJob | JobsHoldTasks | JobsReleaseTasks
+        | JobsRequeueJob | JobsUpdateJob | JobsWatchJob | LocksKeepAlive | LocksEndSession | LocksAcquire | LocksRelease
+        | EtcdLeaseLeaseRevoke | EtcdLeaseLeaseKeepAlive => Access::OwnerOr(Operator),
+        JobsPermitSteps => Access::OwnerOr(Admin),
+        JobsResubmitJob => Access::OwnerOnly,
+        JobsRecordCheckpoint => Access::Attempt,
+
+        ClusterPromoteReplica | ClusterTransferLeader | ClusterLevel | ClusterConfirmDead | ClusterSetNodeAdmin
+        | ClusterSetGpuAdmin | TenantsSetTenant | TenantsRemoveTenant | TenantsSetPriority | TenantsRemovePriority
+        | TenantsSetPolicy | TenantsSetLicense | TenantsSetPartition | ReservationsCreateReservation
+        | ReservationsDeleteReservation | AuditMarkState | AuditVerifyState
+        | AuditListRecords => Access::AtLeast(Operator),
+
+        // Below that, only a local account manages its own tokens.
+        PeopleCreateToken | PeopleRevokeToken
+        | PeopleSetPerson | ClusterRemoveReplica | InvitationsInvite | InvitationsRenew | AuditSaveSnapshot
+        | ClustersSetCluster | ClustersInviteCluster | ClustersJoinCluster | ClustersLeaveCluster | ClustersHostCluster
+        | ClustersWriteOffCluster => Access::AtLeast(Admin),
+
+        AgentsRegister | AgentsSession | AgentsFetchBodies => Access::Agents,
+        AgentsReport | AgentsReportHealth | AgentsSeek => Access::OwnAgent,
+        ClusterAddReplica | AuditNote => Access::Replicas,
+
+        PeerAppend | PeerVote | PeerPreVote | PeerSnapshot | PeerMissingFiles | PeerTransferLeader | PeerReadIndex
+        | PeerKnownLevel | PeerFetchSnapshot | PeerFetchHistory | PeerIdentify | PeerMembership | PeerIntroduce
+        | PeerTryLarge | PeerRenew => Access::Peers,
+
+        AgentLogsReadLog | AgentLogsIdentify | AgentLogsSendInput | AgentLogsMeasure | AgentFilesFetchFiles
+        | AgentFilesLook | AgentStepsTalk => Access::Permit,
+    }
+}
+
+/// Also returns a valid body for the route.
+pub fn of_route(method: &str, path: &str) -> (Access, &'static str) {
+    let (owner, operator) = (Access::OwnerOr(Operator), Access::AtLeast(Operator));
+    let steps: Vec<&str> = path.trim_start_matches("/v1").split('/').skip(1).collect();
+    match (method, steps.as_slice()) {
+        ("get", ["version" | "docs" | "livez" | "readyz" | "openapi.json" | "cluster"]) => (Access::Public, ""),
+        ("get", ["jobs", _, "logs" | "usage" | "files", ..]) => (owner, ""),
+        ("get", ["jobs"] | ["jobs", _] | ["jobs", _, "why" | "tasks", ..])
+        | ("get", ["nodes" | "tenants" | "priorities" | "reservations" | "report" | "metrics", ..])
+        | ("get", ["policy" | "keys" | "events"]) => (Access::AtLeast(Viewer), ""),
+        ("post", ["jobs" | "preview"]) => (Access::AtLeast(User), r#"{"command": ["true"], "gpus": 1}"#),
+        ("post", ["jobs", _, "cancel" | "hold" | "release" | "requeue"]) => (owner, ""),
+        ("post", ["jobs", _, "update"]) => (owner, r#"{"nice": 1}"#),
+        ("post", ["jobs", _, "cancel-tasks"]) => (owner, r#"{"indexes": [[0, 0]]}"#),
+        ("post", ["jobs", _, "resubmit"]) => (Access::OwnerOnly, "{}"),
+        ("post", ["nodes", _, "drain"]) => (operator, r#"{"reason": "a fan"}"#),
+        ("post", ["nodes", _, "resume"]) | ("delete", ["tenants" | "priorities" | "reservations", _]) => (operator, ""),
+        ("put", ["tenants", _] | ["policy"]) => (operator, "{}"),
+        ("put", ["priorities", _]) => (operator, r#"{"value": 5}"#),
+        ("put", ["reservations", _]) => (operator, r#"{"nodes": ["alice"], "duration_ms": 3600000}"#),
+        _ => panic!("{method} {path} has no row"),
+    }
+}
