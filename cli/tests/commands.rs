@@ -3,6 +3,7 @@
 mod accounts;
 mod answers;
 mod audit;
+mod checkpoints;
 mod clocks;
 mod cluster;
 mod completion;

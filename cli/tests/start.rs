@@ -154,7 +154,7 @@ fn checkpoints(cluster: &Cluster) {
     saved.shows(&[&format!("{dir}/ck.pt lies in the directory of this attempt"), "shared storage"]);
     let shared = cluster.path("ck.pt");
     std::fs::write(&shared, "").expect("a file");
-    let quiet = job(&format!("'{ares}' checkpoint done '{}'", shared.display())).ok();
+    let quiet = job(&format!("'{ares}' checkpoint done --wait '{}'", shared.display())).ok();
     assert_eq!(quiet.out, "");
     job(&format!("'{ares}' checkpoint done missing.pt"))
         .code(3)

@@ -5,6 +5,7 @@
 //! `fenced_files` offers jobs files and directories that refuse writes by an older attempt.
 
 pub mod agent;
+pub mod checkpoint_log;
 pub mod clock;
 pub mod discovery;
 pub mod fenced_files;

@@ -3,19 +3,25 @@
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
+use gpu_agent::checkpoint_log::{Checkpoint, CheckpointLog, Response};
 use gpu_agent::shim::contain::ATTEMPT_DIR;
-use proto::v1;
+use proto::{reason, v1};
+use raft_node::check_checkpoint_path;
 
 use crate::Global;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome};
 
+/// How long a job waits for replication before it goes on: its GPUs may be idle meanwhile.
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
-Inside a job nothing else has to be named: its environment has ARES_FENCING_TOKEN and ARES_SERVER. The next attempt finds \
-PATH in ARES_RESTORE_FROM. A job that is preempted loses only what it did since then, so the planner ends it rather than \
-one that would lose more. An attempt whose token is over is refused with exit code 5, and nothing is changed.")]
+Inside a job, the checkpoint is recorded on the node and relayed to the cluster, so the command also works during an outage. \
+The next attempt finds PATH in ARES_RESTORE_FROM. An attempt that is over is refused with exit code 5.")]
 pub struct Args {
     #[command(subcommand)]
     verb: Verb,
@@ -31,6 +37,9 @@ enum Verb {
         /// The job's own count of what it has done
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
         step: u64,
+        /// Wait for the cluster to replicate the checkpoint, through an outage of any length
+        #[arg(long)]
+        wait: bool,
         /// The token of this attempt
         #[arg(long, env = "ARES_FENCING_TOKEN", hide_env_values = true, value_name = "N")]
         #[arg(value_parser = clap::value_parser!(u64).range(1..))]
@@ -39,15 +48,29 @@ enum Verb {
 }
 
 pub fn run(args: Args, global: Global) -> Outcome {
-    let Verb::Done { path, step, token } = args.verb;
+    let Verb::Done { path, step, wait, token } = args.verb;
     // A partner's job has a token of its home's, and this cluster knows the attempt by its lease.
     let variable = |name: &str| std::env::var(name).ok()?.parse::<u64>().ok();
     let token = variable("ARES_LEASE").filter(|_| variable("ARES_FENCING_TOKEN") == Some(token)).unwrap_or(token);
     let path = whole(path)?;
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
-    let is_own = own.is_some_and(|own| is_below(Path::new(&path), &own));
-    let request = v1::RecordCheckpointRequest { request_id: proto::request_id(), token, path: path.clone(), step };
-    runtime()?.block_on(client(&global)?.record_checkpoint(request))?;
+    let is_own = own.as_ref().is_some_and(|own| is_below(Path::new(&path), own));
+    check_checkpoint_path(&path).map_err(|rejection| refused(rejection.code.name(), rejection.detail))?;
+    let log = own.filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::of(&dir));
+    match log {
+        Some(log) if log.record(&Checkpoint::new(path.clone(), step)).is_ok() => {
+            let timeout = global.timeout.map_or(REPLICATION_TIMEOUT, Duration::from_secs);
+            await_replication(&log, if wait { Duration::MAX } else { timeout })?;
+        }
+        // Outside the job, under an older agent, or on a full disk.
+        log => {
+            let request =
+                v1::RecordCheckpointRequest { request_id: proto::request_id(), token, path: path.clone(), step };
+            runtime()?.block_on(client(&global)?.record_checkpoint(request))?;
+            // The agent must not relay an older checkpoint after this one.
+            let _ = log.map(|log| log.clear());
+        }
+    }
     if is_own {
         eprintln!(
             "ares: {path} lies in the directory of this attempt. The next attempt has another directory, and on another machine this file is \
@@ -55,6 +78,25 @@ pub fn run(args: Args, global: Global) -> Outcome {
         );
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Waits for the response to the newest checkpoint, which may be another rank's by now.
+fn await_replication(log: &CheckpointLog, timeout: Duration) -> Result<(), Failure> {
+    let began = Instant::now();
+    while began.elapsed() < timeout {
+        match log.newest()? {
+            None | Some((_, Some(Response::Replicated))) => return Ok(()),
+            Some((_, Some(Response::Refused { reason, message }))) => return Err(refused(&reason, message)),
+            Some((_, None)) => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+    eprintln!("ares: the checkpoint is recorded on this node; the agent will relay it when the cluster responds.");
+    Ok(())
+}
+
+fn refused(name: &str, message: String) -> Failure {
+    let code = reason::find(name).map_or(tonic::Code::Unknown, |reason| reason.code);
+    proto::Error::Refused { reason: name.to_owned(), code, message, retry_after: None }.into()
 }
 
 /// The absolute path, since the next attempt may start in another directory. Text that can't be a file's name, such as

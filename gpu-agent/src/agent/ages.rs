@@ -1,15 +1,22 @@
 //! Calls that tell how long ago ranks started or ended. The client repeats a call for many seconds while no leader answers,
-//! so each repetition adds the time that has passed.
+//! so each repetition adds the time that has passed. An end is sent only after the attempt's last checkpoint.
 
 use proto::client::MAX_MESSAGE;
 use proto::v1::agents_client::AgentsClient;
 use proto::v1::report_item::What;
 use proto::{Client, Error, v1};
 
+use super::checkpoint_relay::CheckpointRelay;
 use crate::clock::boot_ms;
 
-pub async fn report(client: &Client, request: v1::ReportRequest) -> Result<v1::ReportReply, Error> {
+pub async fn report(
+    client: &Client,
+    checkpoints: &CheckpointRelay,
+    request: v1::ReportRequest,
+) -> Result<v1::ReportReply, Error> {
     let made = boot_ms();
+    let ends = request.items.iter().filter(|item| matches!(item.what, Some(What::Exited(_) | What::Released(_))));
+    checkpoints.flush(client, ends.map(|item| item.token).collect()).await?;
     let call = client.leader_call(|transport| {
         let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
         for what in request.items.iter_mut().filter_map(|item| item.what.as_mut()) {
@@ -24,8 +31,14 @@ pub async fn report(client: &Client, request: v1::ReportRequest) -> Result<v1::R
     call.await
 }
 
-pub async fn register(client: &Client, request: v1::RegisterRequest) -> Result<v1::RegisterReply, Error> {
+pub async fn register(
+    client: &Client,
+    checkpoints: &CheckpointRelay,
+    request: v1::RegisterRequest,
+) -> Result<v1::RegisterReply, Error> {
     let made = boot_ms();
+    let ended = request.finished.iter().map(|part| part.token).chain(request.dead.iter().copied());
+    checkpoints.flush(client, ended.collect()).await?;
     let call = client.leader_call(|transport| {
         let (mut request, passed) = (request.clone(), boot_ms().saturating_sub(made));
         request.running.iter_mut().for_each(|part| add(&mut part.started_ago_ms, passed));

@@ -18,6 +18,7 @@ use super::access::Access;
 use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount};
 use super::arrivals::{Arrivals, Ordered, failure, in_background};
 use super::attempts::{Attempts, Kept};
+use super::checkpoint_relay::CheckpointRelay;
 use super::containers::lock_in;
 use super::core::{Event, Launch};
 use super::cpus::Cpus;
@@ -120,6 +121,7 @@ pub struct Launcher {
     pub attempts: Attempts,
     pub inputs: Inputs,
     pub arrivals: Arrivals,
+    pub checkpoints: CheckpointRelay,
     pub cpus: Cpus,
     pub ports: Arc<Mutex<Ports>>,
     pub events: UnboundedSender<Event>,
@@ -339,6 +341,7 @@ impl Launcher {
         if let Some(script) = attached::script(&launch.body) {
             self.attempts.make_script(token, script, user).map_err(Fault::node("file of its script"))?;
         }
+        self.checkpoints.track(token).map_err(Fault::node("checkpoint log"))?;
         let pass = self.pass(token, user)?;
         let of_disk = || Space::at(&self.attempts.dir(token)).map_or(0, |space| space.share(lease.ranks));
         let output_limit = self.setup.output_limit.unwrap_or_else(of_disk);
@@ -492,6 +495,7 @@ impl Launcher {
             self.fence.forget(*token);
             self.expected.remove(token);
             self.inputs.forget(*token);
+            self.checkpoints.forget(*token);
             self.cpus.give_back(*token);
             self.ports_of.remove(token);
             self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).free(*token);

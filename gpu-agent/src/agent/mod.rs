@@ -12,6 +12,7 @@ pub mod attempts;
 mod awaited;
 mod bystander;
 pub mod caretaker;
+mod checkpoint_relay;
 pub mod checks;
 pub mod conditions;
 pub mod containers;

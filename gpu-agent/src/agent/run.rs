@@ -20,6 +20,7 @@ use tokio::task::JoinHandle;
 use super::access::Access;
 use super::accounts::Accounts;
 use super::caretaker::Disk;
+use super::checkpoint_relay::CheckpointRelay;
 use super::conditions::Conditions;
 use super::containers::Containers;
 use super::core::{Action, Core, Event};
@@ -178,6 +179,7 @@ struct Agent {
     /// Highest token ever started here.
     max_token: u64,
     shims: Shims,
+    checkpoints: CheckpointRelay,
     ports: Arc<Mutex<Ports>>,
     orders: blocking::Sender<Order>,
     senders: Senders,
@@ -381,8 +383,9 @@ impl Agent {
     fn report(&self, items: Vec<v1::ReportItem>) {
         let request = v1::ReportRequest { node_id: self.core.node_id(), epoch: self.core.epoch(), items };
         let (client, events, troubles) = (for_report(&self.client), self.senders.events.clone(), self.troubles.clone());
+        let checkpoints = self.checkpoints.clone();
         tokio::spawn(async move {
-            let event = match ages::report(&client, request).await {
+            let event = match ages::report(&client, &checkpoints, request).await {
                 Ok(reply) => Event::Reported(reply.refusals),
                 Err(error) => {
                     if troubles.is_news(&format!("report: {error}")) {

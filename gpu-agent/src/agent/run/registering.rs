@@ -35,9 +35,9 @@ impl Agent {
         let (generation, troubles) = (self.joined.generation, self.troubles.clone());
         let (servers, known) = (self.options.servers.clone(), self.joined.cluster.clone());
         let (membership, name) = (self.identity.membership.clone(), self.facts.name.clone());
-        let dir = self.identity.dir.clone();
+        let (dir, checkpoints) = (self.identity.dir.clone(), self.checkpoints.clone());
         tokio::spawn(async move {
-            let event = match ages::register(&client, request).await {
+            let event = match ages::register(&client, &checkpoints, request).await {
                 Ok(reply) if reply.incarnation < generation => {
                     let leader = client.leader().unwrap_or_default();
                     client.found_silent(&leader);

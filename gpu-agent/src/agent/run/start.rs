@@ -22,6 +22,7 @@ use crate::agent::arrivals::Arrivals;
 use crate::agent::attach::{Site, attach_all, catch_up, look_again};
 use crate::agent::attempts::Attempts;
 use crate::agent::caretaker::{Caretaker, Disk};
+use crate::agent::checkpoint_relay::CheckpointRelay;
 use crate::agent::conditions::Conditions;
 use crate::agent::containers::{self, Containers, Programs};
 use crate::agent::core::{Core, Event};
@@ -149,6 +150,12 @@ impl Agent {
             containers_of(&options, &identity, &attempts, &hardware, namespace),
             senders.events.clone(),
         );
+        let checkpoints = CheckpointRelay::new(attempts.clone(), lane.handle.clone());
+        for token in fence.content.live.keys() {
+            if let Err(error) = checkpoints.track(*token) {
+                tracing::debug!(token, %error, "failed to create the attempt's checkpoint log");
+            }
+        }
         let max_token = fence.content.max_token;
         let weakly_held = if namespace.is_some() { weakly_held(&attempts, &fence, &boot) } else { BTreeMap::new() };
         let turnover = Turnover::new(&options, &facts.name, backend.clone(), attempts.clone());
@@ -175,6 +182,7 @@ impl Agent {
             client,
             max_token,
             shims,
+            checkpoints,
             ports: Arc::new(Mutex::new(Ports::new(options.ports.clone()))),
             orders,
             senders,
@@ -292,6 +300,7 @@ impl Agent {
             attempts,
             inputs,
             arrivals,
+            checkpoints: self.checkpoints.clone(),
             cpus,
             ports: self.ports.clone(),
             events: self.senders.events.clone(),
@@ -320,6 +329,7 @@ impl Agent {
                 self.options.look_every,
                 self.gpu_signal.clone(),
             )),
+            tokio::spawn(self.checkpoints.clone().run(self.client.clone())),
             lane.spawn(self.turnover.clone().watch()),
             lane.spawn(self.undying.clone().watch(self.shims.clone())),
             lane.spawn(self.accounts.clone().watch(self.senders.events.clone())),
