@@ -106,3 +106,38 @@ fn a_copy_beside_its_original_is_named_in_both_logs() {
     let log = std::fs::read_to_string(original.with_extension("log")).expect("it has one");
     assert!(log.contains("another process was started") && log.contains("127.0.0.2:"), "{log}");
 }
+
+#[test]
+fn a_restored_cluster_adopts_what_ran_since_the_backup() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    cluster.agent("n2", &[]);
+    let [starts, gate, copy, new] =
+        ["starts", "gate", "copy", "new"].map(|name| cluster.path(name).display().to_string());
+    let short = cluster.submit(&["--hold"], &format!("echo short >>'{starts}'"));
+    let script = format!(
+        "ares checkpoint done --wait step-1; echo gang >>'{starts}'; while [ -e '{gate}' ]; do sleep 0.1; done"
+    );
+    std::fs::write(&gate, "").expect("a file");
+    let gang = cluster.submit(&["--hold", "--nodes", "2"], &script);
+    cluster.ares(&["cluster", "snapshot", "save", &copy, "--join-token", &cluster.token]).ok();
+    cluster.ares(&["release", &short, &gang]).ok();
+    cluster.until_state(&short, "SUCCEEDED");
+    let count = || std::fs::read_to_string(&starts).unwrap_or_default().lines().count();
+    cluster.until("the gang runs", |_| count() == 3);
+    cluster.kill_replica(0);
+    cluster.kill_agent("n2");
+
+    let addresses = ["--listen", &cluster.servers[0], "--peer-listen", "127.0.0.1:0"];
+    run(ares(&[&["cluster", "snapshot", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
+    let _server = Server::start(Path::new(&new), &[]);
+    cluster.until("n1 has reported", |cluster| cluster.ares(&["why", &gang]).out.contains("waiting for n2 to report"));
+    cluster.agent("n2", &[]);
+    cluster.until_state(&gang, "RUNNING");
+    cluster.until_state(&short, "SUCCEEDED");
+    assert_eq!(cluster.json(&["show", &gang])["checkpoint"]["path"], "step-1");
+    std::fs::remove_file(&gate).expect("the gate");
+    cluster.until_state(&gang, "SUCCEEDED");
+    assert_eq!(count(), 3, "nothing ran again");
+    cluster.ares(&["verify"]).ok();
+}

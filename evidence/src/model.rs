@@ -95,7 +95,7 @@ pub(crate) struct Model {
     gpu_fence: BTreeMap<String, (u64, At)>,
     job_fence: BTreeMap<u64, (u64, At)>,
     lock_token: BTreeMap<String, u64>,
-    /// Jobs whose last attempt was in a partner cluster, with its token: their fence has moved without a lease here.
+    /// Jobs whose last attempt was in a partner cluster or before the restore, with its token: their fence has moved without a lease here.
     abroad: BTreeMap<u64, u64>,
 }
 
@@ -184,11 +184,14 @@ impl Model {
                 Ok(())
             }
             What::Lease(lease) if self.open.contains_key(&lease.token) => self.shown_again(at, lease),
-            What::Lease(lease) => self.granted(at, lease, granted.contains(&lease.token)),
+            What::Lease(lease) => {
+                self.granted(at, lease, granted.contains(&lease.token) && !self.predates_restore(lease.token))
+            }
             What::LeaseClosed { token } => self.closed(at, *token),
             What::Result(result) => self.result(at, result),
             What::JobFence { job, token } => {
-                if !leased.contains(token) && self.jobs.get(job).is_none_or(|job| job.abroad.is_some()) {
+                let may_leave = self.jobs.get(job).is_none_or(|job| job.abroad.is_some());
+                if !leased.contains(token) && (may_leave || self.predates_restore(*token)) {
                     self.abroad.insert(*job, *token);
                 }
                 self.job_fence(at, *job, *token)
@@ -207,7 +210,7 @@ impl Model {
         if is_grant {
             self.counts.grants += 1;
             self.new_token(at, lease.token, &format!("job {}, attempt {}", lease.job_id, lease.attempt))?;
-        } else if self.counts.from_the_beginning {
+        } else if self.counts.from_the_beginning && !self.predates_restore(lease.token) {
             let what =
                 format!("Lease {} of job {} is there without ever having been granted", lease.token, lease.job_id);
             return broken("token_grows", what, vec![held.told()], TOKEN_BACK);
@@ -239,6 +242,11 @@ impl Model {
         let what = format!("Lease {} became another one while it was open", lease.token);
         let now = Held { at, lease: lease.clone() };
         broken("gang_whole", what, vec![held.told(), now.told()], TORN_GANG)
+    }
+
+    /// A restored cluster adopts such attempts in any order. A token's high 24 bits are its generation.
+    fn predates_restore(&self, token: u64) -> bool {
+        self.header.as_ref().is_some_and(|header| token >> 40 < u64::from(header.generation))
     }
 
     fn new_token(&mut self, at: At, token: u64, whose: &str) -> Verdict {

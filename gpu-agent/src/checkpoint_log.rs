@@ -54,8 +54,8 @@ impl CheckpointLog {
         fchown(self.open(File::options().append(true).create(true).mode(0o600))?, Some(owner), None)
     }
 
-    pub(crate) fn remove(&self) -> io::Result<()> {
-        fs::remove_file(&self.0)
+    pub(crate) fn remove_if_empty(&self) -> io::Result<()> {
+        if fs::symlink_metadata(&self.0)?.len() == 0 { fs::remove_file(&self.0) } else { Ok(()) }
     }
 
     /// Returns when the checkpoint is on disk.

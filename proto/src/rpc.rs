@@ -183,6 +183,7 @@ impl Rpc {
             Rpc::AgentsRegister
             | Rpc::AgentsSession
             | Rpc::AgentsReport
+            | Rpc::AgentsReportHistory
             | Rpc::AgentsReportHealth
             | Rpc::AgentsFetchBodies
             | Rpc::AgentsSeek => (Machine, Token),

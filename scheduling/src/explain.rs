@@ -220,6 +220,10 @@ fn elsewhere(job: &Job) -> Reason {
 /// The hold that applies first: a person's or a fault's, then other jobs, then the begin time.
 pub fn held(state: &State, job: &Job) -> Reason {
     let holds = job.holds;
+    if holds.restore && !holds.user && state.awaited_nodes().next().is_some() {
+        let nodes = statemachine::people::few(state.awaited_nodes().map(|node| state.node_name(node)));
+        return Reason::Reconciling { nodes };
+    }
     if holds.user || holds.launch || holds.orphan || holds.restore || holds.partners {
         let is_timed = !(holds.user || holds.launch || holds.orphan || holds.partners);
         return Reason::Held { holds, ends_in_ms: state.restore_hold_ms(job).filter(|_| is_timed) };

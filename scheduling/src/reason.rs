@@ -160,6 +160,10 @@ pub enum Reason {
         /// The time after which the hold ends by itself, if that is known.
         ends_in_ms: Option<u64>,
     },
+    /// On hold after a restore, until these nodes report what they ran.
+    Reconciling {
+        nodes: String,
+    },
     Quota {
         hit: QuotaHit,
         text: String,
@@ -397,7 +401,7 @@ impl Reason {
             Reason::ReservationAhead { .. } => "RESERVATION_AHEAD",
             Reason::ReservationGone { .. } => "RESERVATION_GONE",
             Reason::Preempting { .. } => "PREEMPTING",
-            Reason::Held { .. } => "HELD",
+            Reason::Held { .. } | Reason::Reconciling { .. } => "HELD",
             Reason::Quota { .. } => "QUOTA",
             Reason::LicensesBusy { .. } => "LICENSES_BUSY",
             Reason::Dependency { .. } => "DEPENDENCY",
@@ -421,6 +425,9 @@ impl Reason {
             Reason::Held { holds, .. } if holds.user || holds.launch => return "ares release lets it start",
             Reason::Held { holds, .. } if holds.partners => {
                 return "wait for the partners that ares clusters names; for one that is gone: ares clusters write-off";
+            }
+            Reason::Reconciling { .. } => {
+                return "start their agents; for a node that is dead, run ares node confirm-dead NODE";
             }
             Reason::Held { .. } => return "wait: it starts by itself once no machine can still run it",
             Reason::Quota { hit, .. } if is_never(hit) => return "ask for no more than that, or have the limit raised",

@@ -80,6 +80,7 @@ impl State {
         must(is_in_order, "queue_iff_pending", || format!("job {id} waits for a job that is not older"))?;
         self.check_mail(id, &job.value)?;
         self.check_loan(id, &job.value)?;
+        self.check_recovered(id, &job.value)?;
         must(orphan, "queue_iff_pending", || format!("job {id} is on hold for an orphan that is not there"))?;
         let mut told = job.value.spec.after().iter().enumerate().filter(|(bit, _)| job.value.unmet & (1 << bit) == 0);
         let early = told.find(|(_, after)| after.kind.delay_ms().is_some() && !self.has_reached(Awaited::by(after)));

@@ -15,7 +15,8 @@ use crate::invitation::{Accept, Invite};
 pub use crate::needs::{NewGpus, NewNeeds};
 use crate::people::CreateToken;
 use crate::record::{
-    Body, Class, Consumption, Devices, GpuHealth, KillStrength, Linked, Partition, Role, StoredReply, VerdictKind,
+    Body, Class, Consumption, Devices, GpuHealth, History, KillStrength, Linked, Partition, Role, StoredReply,
+    VerdictKind,
 };
 pub use crate::record::{PlacePart, RankExit};
 use crate::settings::OrderBy;
@@ -202,6 +203,8 @@ pub enum Command {
         held: bool,
     },
     Federate(Box<Federate>),
+    /// After a restore: what a node ran and still runs.
+    History(History),
 }
 
 impl Command {
@@ -211,6 +214,7 @@ impl Command {
             Command::RemoveNode { .. } | Command::UpdateJob(_) | Command::CancelTasks { .. } => 2,
             Command::Invite(_) | Command::Accept(_) => 2,
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
+            Command::History(_) => 3,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
             Command::SetPartition { .. } | Command::Traced { .. } => 2,

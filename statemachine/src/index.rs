@@ -332,9 +332,8 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
     standing.sweeping = array.filter(|(_, progress)| sweeps(progress)).map(|_| id);
     standing.pacing = array.and_then(|(_, progress)| progress.paced).filter(|paced| paced.due).map(|_| id);
     let all_begun = array.is_some_and(|(array, progress)| progress.left(array) == 0);
-    if let Some(due_wall_ms) =
-        job.spec.latest_start_wall_ms().filter(|_| !leased && !all_begun && !job.holds.is_unsettled())
-    {
+    let may_have_run = job.holds.is_unsettled() || job.recovered().is_some();
+    if let Some(due_wall_ms) = job.spec.latest_start_wall_ms().filter(|_| !leased && !all_begun && !may_have_run) {
         standing.deadline = Some(Calendar { due_wall_ms, what: CalendarKind::Deadline(id) });
     }
     standing.bound = job.origin().filter(|origin| origin.return_after_ms > 0).map(|_| id);

@@ -268,19 +268,21 @@ impl State {
             self.learn_run(lease, &verdict);
             let exit = lease_exit(lease, &verdict);
             let since_ms = self.since_end_ms(lease);
-            self.end_task(
-                ctx,
-                lease.task,
-                TaskResult {
-                    outcome,
-                    token: Some(token),
-                    attempt: lease.attempt,
-                    exit,
-                    rev: ctx.rev,
-                    wall_ms: self.meta.wall_ms.saturating_sub_unsigned(since_ms),
-                    cause: cause.filter(|_| outcome == TaskOutcome::Failed),
-                },
-            );
+            let result = TaskResult {
+                outcome,
+                token: Some(token),
+                attempt: lease.attempt,
+                exit,
+                rev: ctx.rev,
+                wall_ms: self.meta.wall_ms.saturating_sub_unsigned(since_ms),
+                cause: cause.filter(|_| outcome == TaskOutcome::Failed),
+            };
+            if outcome != TaskOutcome::Cancelled && self.defers_result(lease.task.job, token) {
+                self.tasks.update(&lease.task, |task| task.value.phase = Phase::Pending);
+                self.set_recovered(lease.task.job, Some(Recovered::Result(result)));
+            } else {
+                self.end_task(ctx, lease.task, result);
+            }
         }
     }
 

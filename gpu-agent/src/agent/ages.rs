@@ -35,8 +35,8 @@ pub async fn register(
     client: &Client,
     checkpoints: &CheckpointRelay,
     request: v1::RegisterRequest,
+    made: u64,
 ) -> Result<v1::RegisterReply, Error> {
-    let made = boot_ms();
     let ended = request.finished.iter().map(|part| part.token).chain(request.dead.iter().copied());
     checkpoints.flush(client, ended.collect()).await?;
     let call = client.leader_call(|transport| {

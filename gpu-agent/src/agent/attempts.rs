@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use trust::Ca;
 
 use super::fence::Live;
+use super::history::Grant;
 use super::part::Rank;
 use super::retention::{Old, Why};
 use super::tree;
@@ -49,6 +50,8 @@ pub struct Kept {
     pub cpus: Vec<u32>,
     pub boot: String,
     pub containment: Containment,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grant: Option<Grant>,
     /// Owner of the job; empty where an earlier release began the attempt.
     #[serde(default)]
     pub user: String,
@@ -281,6 +284,7 @@ impl Kept {
             cpus: Vec::new(),
             boot: boot.to_owned(),
             containment,
+            grant: None,
             user: String::new(),
             pid_namespace: String::new(),
         }

@@ -53,8 +53,8 @@ impl CheckpointRelay {
     /// The cluster has acknowledged the attempt's end. Blocks on the disk.
     pub fn forget(&self, token: u64) {
         self.tracked().remove(&token);
-        // Otherwise it goes with the attempt's directory.
-        let _ = self.log(token).remove();
+        // A restored cluster may need its checkpoints.
+        let _ = self.log(token).remove_if_empty();
     }
 
     pub async fn run(self, client: Client) {
@@ -117,6 +117,11 @@ impl CheckpointRelay {
             Ok(_) => Response::Replicated,
             Err(Error::Refused { reason, message, .. }) if FINAL.iter().any(|it| it.name == reason) => {
                 Response::Refused { reason, message }
+            }
+            // After a restore. The registration must go first, and the node's history has the checkpoint.
+            Err(error) if error.reason() == reason::NOT_DUE.name => {
+                progress.in_flight = None;
+                return Ok(());
             }
             Err(error) => return Err(error),
         };

@@ -26,6 +26,8 @@ const SILENT_SHARE: u64 = 8;
 /// With more attempts than this on their way to a start, reports wait a millisecond for each, up to a limit.
 const BUSY: u64 = 8;
 const GATHER_MS: u64 = 100;
+/// Interval of registrations while an attempt is undecided.
+const UNDECIDED_INTERVAL_MS: u64 = 3_000;
 /// How long, and for how many attempts, registrations repeat an acknowledged end: a restored cluster may have lost it.
 const FINISHED_KEPT_MS: u64 = 24 * 3_600 * 1_000;
 pub const FINISHED_KEPT: usize = 1_000;
@@ -66,6 +68,9 @@ pub struct Core {
     finished: BTreeMap<u64, Finished>,
     /// Until they are [`Event::Found`].
     left_alone: LeftAlone,
+    /// See [`Event::Undecided`], and when to register again for a decision.
+    undecided: Vec<u64>,
+    ask_again_at: u64,
     bodies: BTreeMap<u64, v1::JobBody>,
     fetching: Vec<u64>,
     fetch_retry: Retry,
@@ -102,6 +107,8 @@ impl Core {
             parts: BTreeMap::new(),
             finished: BTreeMap::new(),
             left_alone: LeftAlone::default(),
+            undecided: Vec::new(),
+            ask_again_at: 0,
             bodies: BTreeMap::new(),
             fetching: Vec::new(),
             fetch_retry: Retry::NOW,
@@ -159,6 +166,15 @@ impl Core {
     /// The attempt's part here, until the leader has acknowledged its end.
     pub fn part(&self, token: u64) -> Option<&Part> {
         self.parts.get(&token)
+    }
+
+    /// All such parts. Each TTL covers the part's deadline, which an earlier agent may have set with an extended lease.
+    pub fn unsettled(&self, now: u64) -> BTreeMap<u64, Part> {
+        let mut parts = self.parts.clone();
+        for (token, part) in &mut parts {
+            part.ttl_ms = part.ttl_ms.max(self.keeper.deadline(*token).unwrap_or(0).saturating_sub(now));
+        }
+        parts
     }
 
     /// Whether an attempt uses this GPU.
@@ -265,6 +281,7 @@ impl Core {
     fn take(&mut self, event: Event, now: u64, actions: &mut Vec<Action>) {
         match event {
             Event::Tick => {}
+            Event::Undecided(tokens) => (self.undecided, self.ask_again_at) = (tokens, now + UNDECIDED_INTERVAL_MS),
             Event::Registered(reply) => self.registered(reply, now, actions),
             Event::Overtaken { epoch } => {
                 self.registration = Registration::Due;
@@ -486,6 +503,9 @@ impl Core {
         if !settled.is_empty() {
             actions.push(Action::Forget(settled));
         }
+        if !self.undecided.is_empty() && now >= self.ask_again_at {
+            self.want_registration();
+        }
         let mut gives_up = || self.desired.as_ref().is_some_and(|desired| self.left_alone.give_up(desired, now));
         if self.registration == Registration::Done && (gives_up() || self.parts.values().any(Part::is_dead)) {
             self.want_registration();
@@ -573,6 +593,7 @@ impl Core {
                         });
                     }
                 }
+                Step::Stop { token, .. } if self.undecided.contains(&token) && lease(token).is_none() => {}
                 Step::Stop { token, signal, grace_ms } => {
                     if let Some(part) = self.parts.get_mut(&token) {
                         part.stopping = true;
@@ -663,13 +684,17 @@ impl Core {
         shortest.map_or(most, |ttl_ms| (ttl_ms / SILENT_SHARE).saturating_mul(1 << self.silences.min(16)).min(most))
     }
 
+    fn reportable(&self) -> impl Iterator<Item = (&u64, &Part)> {
+        self.parts.iter().filter(|(token, _)| !self.undecided.contains(token))
+    }
+
     /// When the next report is due; `None` = one is under way, or there are no news.
     fn report_at(&self) -> Option<u64> {
         if !self.reporting.is_empty() {
             return None;
         }
         let earliest = self.report_retry.at;
-        let mut due = self.parts.values().filter_map(Part::due_at);
+        let mut due = self.reportable().filter_map(|(_, part)| part.due_at());
         let first = due.next()?;
         Some(if first <= earliest { earliest } else { due.fold(first, u64::min).max(earliest) })
     }
@@ -679,7 +704,7 @@ impl Core {
             return;
         }
         let due = |(token, part): (&u64, &Part)| part.due().into_iter().map(|say| (*token, say)).collect::<Vec<_>>();
-        self.reporting = self.parts.iter().flat_map(due).collect();
+        self.reporting = self.reportable().flat_map(due).collect();
         self.reporting_epoch = self.epoch;
         let items = self.reporting.iter().map(|(token, say)| self.parts[token].item(*token, say, now)).collect();
         actions.push(Action::Report(items));

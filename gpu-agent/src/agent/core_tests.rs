@@ -64,6 +64,7 @@ fn registered(epoch: u64) -> Event {
         cluster_id: CLUSTER.into(),
         heartbeat_ms: 2_000,
         incarnation: 1,
+        ..Default::default()
     })
 }
 

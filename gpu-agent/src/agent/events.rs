@@ -57,6 +57,8 @@ pub struct Launch {
 pub enum Event {
     Tick,
     Registered(v1::RegisterReply),
+    /// Precedes `Registered`: attempts that a restored cluster may yet adopt. They are neither stopped nor reported on.
+    Undecided(Vec<u64>),
     /// Another registration of this node came first, perhaps this agent's own with a lost answer; `epoch` is the
     /// newest.
     Overtaken {

@@ -29,6 +29,7 @@ use super::events::Root;
 use super::fence::{Content, Fence, Live, Refusal};
 use super::files::Files;
 use super::forker::Forker;
+use super::history::Grant;
 use super::identity::{Joined, Membership};
 use super::input::Inputs;
 use super::ports::Ports;
@@ -329,6 +330,7 @@ impl Launcher {
         let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
         let mut kept = Kept::of(lease, grace_ms, launch.open, &self.setup.boot, self.setup.containment.clone());
         kept.port = port;
+        kept.grant = Some(Grant::of(lease));
         kept.user.clone_from(&launch.body.user);
         kept.pid_namespace = unseen::pid_namespace();
         kept.cpus = cpus.iter().flatten().copied().collect();

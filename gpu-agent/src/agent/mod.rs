@@ -30,6 +30,7 @@ pub mod finished;
 mod forker;
 pub mod health;
 mod health_reports;
+pub mod history;
 mod home;
 pub mod identity;
 pub mod input;

@@ -28,6 +28,7 @@ use super::driver::Driver;
 use super::files::{Files, Lane};
 use super::forker::Forker;
 use super::health_reports::HealthReports;
+use super::history::History;
 use super::home::Home;
 use super::identity::{Identity, Joined};
 use super::launcher::Order;
@@ -180,6 +181,7 @@ struct Agent {
     max_token: u64,
     shims: Shims,
     checkpoints: CheckpointRelay,
+    history: History,
     ports: Arc<Mutex<Ports>>,
     orders: blocking::Sender<Order>,
     senders: Senders,

@@ -198,6 +198,13 @@ type Down = Pin<Box<dyn Stream<Item = Result<v1::LeaderMessage, Status>> + Send>
 
 #[tonic::async_trait]
 impl Agents for Leader {
+    async fn report_history(
+        &self,
+        _: Request<v1::ReportHistoryRequest>,
+    ) -> Result<Response<v1::ReportHistoryReply>, Status> {
+        Err(Status::failed_precondition("this leader asks for no history"))
+    }
+
     type SessionStream = Down;
 
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {

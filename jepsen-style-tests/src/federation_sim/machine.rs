@@ -6,7 +6,7 @@ use proto::v1;
 use raft_node::leader::desired::desired;
 use raft_node::leader::keeper::Answer;
 use statemachine::command::*;
-use statemachine::record::{Class, Exit, ExitCause, GpuHealth, KillStrength, PciClass};
+use statemachine::record::{Class, Exit, ExitCause, GpuHealth, History, KillStrength, PastPart, PciClass};
 use statemachine::{GpuUuid, JobId, NodeId, Outcome, Reply, Token};
 
 use super::audit::Key;
@@ -31,6 +31,8 @@ pub struct Machine {
     exits: BTreeMap<Token, RankExit>,
     /// The fence file: no token starts twice.
     begun: BTreeSet<Token>,
+    /// The records on its disk.
+    history: BTreeMap<Token, PastPart>,
 }
 
 impl Machine {
@@ -44,7 +46,9 @@ impl Machine {
 
     fn end(&mut self, token: Token, exit: Exit, cause: ExitCause) {
         self.processes.remove(&token);
-        self.exits.insert(token, RankExit { rank: 0, exit, cause, ended_ms: 0 });
+        let exit = RankExit { rank: 0, exit, cause, ended_ms: 0 };
+        self.exits.insert(token, exit);
+        self.history.entry(token).and_modify(|part| (part.exits, part.is_running) = (vec![exit], false));
     }
 
     fn registration(&mut self, after_epoch: impl Fn(&str) -> u64) -> RegisterNode {
@@ -56,9 +60,8 @@ impl Machine {
             started: true,
             devices: Default::default(),
         };
-        let exits = std::mem::take(&mut self.exits);
-        let is_dead = |token: &Token| !self.processes.contains_key(token) && !exits.contains_key(token);
-        let dead = self.begun.iter().copied().filter(is_dead).collect();
+        self.exits.clear();
+        let exits = self.history.values().filter_map(|part| Some((part.token, *part.exits.first()?)));
         let finished = |(token, exit)| FinishedPart { token, exits: vec![exit], consumed: Default::default() };
         RegisterNode {
             after_epoch: after_epoch(&name),
@@ -85,8 +88,8 @@ impl Machine {
             max_token: self.begun.last().copied().unwrap_or_default(),
             fence_new: false,
             running: self.processes.iter().map(running).collect(),
-            finished: exits.into_iter().map(finished).collect(),
-            dead,
+            finished: exits.map(finished).collect(),
+            dead: Vec::new(),
             key: Default::default(),
             has_join_token: false,
             enforced: Default::default(),
@@ -161,7 +164,17 @@ impl World {
         let register = site.machines[nth].registration(|name| site.state.node_epoch(name));
         match self.commit(at, Command::RegisterNode(Box::new(register))) {
             Outcome::Done(Reply::Registered { node, epoch }) => {
-                self.sites[at].machines[nth].known_as = Some((node, epoch))
+                let site = &mut self.sites[at];
+                site.machines[nth].known_as = Some((node, epoch));
+                if site.state.wants_history() {
+                    let parts = site.machines[nth]
+                        .history
+                        .values()
+                        .filter(|part| site.state.is_interested_in(part))
+                        .cloned()
+                        .collect();
+                    self.commit(at, Command::History(History { node, epoch, parts, is_last: true }));
+                }
             }
             other => self.audit.violate("agents_speak", format!("a registration was answered with {other:?}")),
         }
@@ -175,6 +188,23 @@ impl World {
         let (run_ms, code) = self.course();
         let (deadline_ms, ends_ms) = (self.now_ms + lease.ttl_ms, self.now_ms + run_ms);
         let process = Process { key, fence, job, deadline_ms, ends_ms, code };
-        self.sites[at].machines[nth].processes.insert(Token(lease.token), process);
+        let (token, machine) = (Token(lease.token), &mut self.sites[at].machines[nth]);
+        machine.processes.insert(token, process);
+        let v1::DesiredLease { attempt, mem_mib, ttl_ms, .. } = *lease;
+        let (gpus, cores_by_numa) = (vec![machine.gpu()], vec![8]);
+        let part = PastPart {
+            token,
+            job,
+            attempt,
+            nodes: 1,
+            ranks: 1,
+            gpus,
+            cores_by_numa,
+            mem_mib,
+            ttl_ms,
+            is_running: true,
+            ..PastPart::default()
+        };
+        machine.history.insert(token, part);
     }
 }

@@ -289,6 +289,7 @@ impl World {
             after_epoch: listing.after_epoch,
             instance: Default::default(),
             has_other_name: false,
+            ..Default::default()
         };
         self.agent_call(agent, Rpc::Register(Box::new(request), self.secure.key_of(agent)));
     }

@@ -127,6 +127,7 @@ calls! {
     AnyReplica unary list_records(v1::ListRecordsRequest) -> v1::ListRecordsReply = AuditListRecords;
     Leader unary register(v1::RegisterRequest) -> v1::RegisterReply = AgentsRegister;
     Leader unary report(v1::ReportRequest) -> v1::ReportReply = AgentsReport;
+    Leader unary report_history(v1::ReportHistoryRequest) -> v1::ReportHistoryReply = AgentsReportHistory;
     Leader unary report_health(v1::ReportHealthRequest) -> v1::ReportHealthReply = AgentsReportHealth;
     AnyReplica unary list_people(v1::ListPeopleRequest) -> v1::ListPeopleReply = PeopleListPeople;
     Leader unary set_person(v1::SetPersonRequest) -> v1::SetPersonReply = PeopleSetPerson;

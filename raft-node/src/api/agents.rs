@@ -8,6 +8,7 @@ use futures::Stream;
 use prost::Message;
 use proto::{error, reason, sought, v1};
 use statemachine::command::{Code, Command, RegisterNode};
+use statemachine::record::History;
 use statemachine::{JobId, MachineKey, NodeId, Outcome, Reply, State, Token};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
@@ -15,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::requests::Present;
-use super::{Api, REPLY_BYTES, attached, health, requests, spec, status};
+use super::{Api, REPLY_BYTES, attached, health, reconcile, requests, spec, status};
 use crate::leader::{Beat, LeaderContext, Link, LinkEnd, rivals};
 use crate::machines::CallingMachine;
 
@@ -29,6 +30,7 @@ impl v1::agents_server::Agents for Api {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {
         let (machine, request) = (CallingMachine::behind(&request), request.into_inner());
         let (instance, has_other_name) = (request.instance.clone(), request.has_other_name);
+        let v1::RegisterRequest { has_history, looked_up, .. } = request;
         let context = self.context()?;
         let register = requests::register(request, self.present_time(&context))?;
         let state = self.replica.state();
@@ -40,6 +42,12 @@ impl v1::agents_server::Agents for Api {
         if let Some(overtaken) = requests::overtaken(&state, &register) {
             return Ok(Response::new(overtaken));
         }
+        let unlisted = reconcile::unlisted(&state, &register);
+        if has_history && !looked_up && !unlisted.is_empty() {
+            let reply = requests::registered(&state, NodeId(0), register.after_epoch);
+            return Ok(Response::new(v1::RegisterReply { unlisted, ..reply }));
+        }
+        let implied_history = (!has_history && state.wants_history()).then(|| reconcile::running_parts(&register));
         rivals::admit(&context, &state, &register, &instance, self.replica.tls()).await?;
         let renamed = rivals::renamed(&state, &register, &instance, self.replica.tls()).await;
         drop(state);
@@ -54,6 +62,9 @@ impl v1::agents_server::Agents for Api {
         match outcome {
             Outcome::Done(Reply::Registered { node, epoch }) => {
                 context.rivals.settle(&name);
+                if let Some(parts) = implied_history {
+                    self.commit_history(History { node, epoch, parts, is_last: true }).await?;
+                }
                 Ok(Response::new(requests::registered(&state, node, epoch)))
             }
             Outcome::Rejected(no) if no.code == Code::EpochStale => {
@@ -105,6 +116,22 @@ impl v1::agents_server::Agents for Api {
             other => return Err(Status::internal(format!("a report was answered with {other:?}"))),
         };
         Ok(Response::new(v1::ReportReply { refusals }))
+    }
+
+    async fn report_history(
+        &self,
+        request: Request<v1::ReportHistoryRequest>,
+    ) -> Result<Response<v1::ReportHistoryReply>, Status> {
+        let (present, machine) = (self.present_time(&*self.context()?), CallingMachine::behind(&request));
+        let v1::ReportHistoryRequest { node_id, epoch, parts, is_last } = request.into_inner();
+        let node = NodeId(node_id);
+        self.replica.look(|state| machine.check(state, node))?;
+        if self.replica.look(State::wants_history) {
+            let parts = parts.into_iter().filter_map(|part| requests::past_part(part, present)).collect();
+            self.commit_history(History { node, epoch, parts, is_last }).await?;
+        }
+        let undecided = self.replica.look(|state| state.undecided_on(node)).iter().map(|token| token.0).collect();
+        Ok(Response::new(v1::ReportHistoryReply { undecided }))
     }
 
     async fn report_health(

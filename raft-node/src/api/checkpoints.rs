@@ -24,8 +24,12 @@ impl Api {
         let (id, token) = (requests::request_id(&request_id)?, Token(token));
         self.context()?;
         check_checkpoint_path(&path).map_err(|rejection| status::rejected(&rejection))?;
+        let state = self.replica.state();
+        if is_relayed && state.wants_history() && state.is_before_restore(token) && !state.leases.contains(&token) {
+            return Err(error::refusal(reason::NOT_DUE, "the restored cluster has not adopted this attempt yet"));
+        }
         if self.replica.is_secure() {
-            Caller { person, machine, is_relayed }.authorize(&self.replica.state(), token)?;
+            Caller { person, machine, is_relayed }.authorize(&state, token)?;
         }
         let actor = if is_relayed { RELAY_ACTOR } else { "" };
         self.commit(Some(id), actor.to_owned(), Command::Checkpoint { token, path, step }).await.map(drop)

@@ -26,6 +26,7 @@ mod operate;
 mod overview;
 mod people;
 mod permits;
+mod reconcile;
 pub mod refusals;
 mod relay;
 pub mod renew;

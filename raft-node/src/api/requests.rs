@@ -8,6 +8,7 @@ use proto::v1;
 use statemachine::apply::{NODE_NAME_BYTES, NUMA_DOMAINS};
 use statemachine::command::*;
 use statemachine::fit::MAX_GPUS;
+use statemachine::record::PastPart;
 use statemachine::record::{Class, Consumption, Devices, Exit, GpuUse, Linked, Nic};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
@@ -182,6 +183,8 @@ pub fn registered(state: &State, node: NodeId, epoch: u64) -> v1::RegisterReply 
         cluster_id: proto::hex::encode(&state.meta.cluster),
         heartbeat_ms: HEARTBEAT_MS,
         incarnation: state.meta.generation,
+        unlisted: Vec::new(),
+        wants_history: state.wants_history(),
     }
 }
 
@@ -309,6 +312,32 @@ fn consumed(told: Option<v1::Consumption>, present: Present) -> Consumption {
         gpus,
         oom_killed: told.oom_killed_rank,
     }
+}
+
+/// `None` if it is malformed: one damaged record must not keep the node from reporting the others.
+pub(super) fn past_part(part: v1::PastPart, present: Present) -> Option<PastPart> {
+    let (lease, progress, mut fields) = (part.lease?, part.progress.unwrap_or_default(), Fields::default());
+    let past = PastPart {
+        token: Token(lease.token),
+        job: JobId(lease.job_id),
+        attempt: lease.attempt,
+        nodes: lease.nodes,
+        first_rank: lease.first_rank,
+        ranks: lease.ranks.try_into().ok()?,
+        gpus: lease.gpu_uuids.iter().map(|uuid| words::parse_gpu_uuid(uuid)).collect::<Option<_>>()?,
+        cores_by_numa: lease.cores_by_numa.iter().map(|cores| (*cores).try_into().ok()).collect::<Option<_>>()?,
+        mem_mib: lease.mem_mib,
+        devices: devices(lease.devices, present),
+        ttl_ms: lease.ttl_ms,
+        is_running: part.is_running,
+        began_ms: present.late_ms(progress.started_ago_ms, START_AT_ONCE_MS),
+        exits: progress.exits.iter().map(|exit| rank_exit(exit, present, &mut fields)).collect(),
+        consumed: consumed(progress.consumed, present),
+        checkpoint: statemachine::apply::check_checkpoint_path(&part.checkpoint)
+            .is_ok()
+            .then_some((part.checkpoint, part.checkpoint_step)),
+    };
+    fields.done(past).ok()
 }
 
 pub fn report(request: v1::ReportRequest, present: Present) -> Result<Report, Status> {

@@ -98,7 +98,7 @@ impl<'a> Caller<'a> {
                     self.send(rpc, etcdserverpb::LeaseRevokeRequest { id: session().await.cast_signed() }).await?;
                 responses.message().await.map(|_| responses)
             }
-            AgentsReport | AgentsReportHealth | AgentsSeek => {
+            AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => {
                 self.send(rpc, v1::ReportRequest { node_id, epoch: 1, items: vec![] }).await
             }
             _ => self.send(rpc, ()).await,

@@ -63,7 +63,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | ClustersWriteOffCluster => Access::AtLeast(Admin),
 
         AgentsRegister | AgentsSession | AgentsFetchBodies => Access::Agents,
-        AgentsReport | AgentsReportHealth | AgentsSeek => Access::OwnAgent,
+        AgentsReport | AgentsReportHealth | AgentsReportHistory | AgentsSeek => Access::OwnAgent,
         ClusterAddReplica | AuditNote => Access::Replicas,
 
         PeerAppend | PeerVote | PeerPreVote | PeerSnapshot | PeerMissingFiles | PeerTransferLeader | PeerReadIndex

@@ -113,6 +113,12 @@ impl fmt::Display for Reason {
             Reason::Preempting { needs, victims } => {
                 write!(f, "needs {needs}; {victims} {} to make room for it", plural(*victims, "job ends", "jobs end"))
             }
+            Reason::Reconciling { nodes } => {
+                write!(
+                    f,
+                    "on hold: the cluster was restored from a backup; waiting for {nodes} to report what ran since"
+                )
+            }
             Reason::Held { holds, ends_in_ms } => {
                 f.write_str(held(*holds))?;
                 ends_in_ms.map_or(Ok(()), |ms| write!(f, "; the hold ends in {} at the latest", coming(ms)))

@@ -547,10 +547,12 @@ fn the_end_of_a_hold_after_a_restore_is_told() {
     site.join("n01", mock_v100());
     let job = submit(&mut site, gpus(1), 0);
     site.command(statemachine::Command::Restore { generation: 9, within_ms: 0 });
+    assert!(ask(&site, job).reason.to_string().ends_with("waiting for n01 to report what ran since"));
+    site.command(statemachine::Command::ConfirmDead { node: statemachine::NodeId(1), token: None });
     site.wait_ms(MINUTE);
     let why = ask(&site, job);
     assert!(why.reason.to_string().ends_with("the hold ends in 4 min 5 s at the latest"), "{}", why.reason);
-    assert_eq!((wait(&site, why.soonest), why.latest), (Some(4 * MINUTE + 5_000 - 1), Start::Unknown));
+    assert_eq!((wait(&site, why.soonest), why.latest), (Some(4 * MINUTE + 5_000 - 2), Start::Unknown));
     site.wait_ms(4 * MINUTE + 5_000);
     assert_ne!(ask(&site, job).reason.code(), "HELD");
 }

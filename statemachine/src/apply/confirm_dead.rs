@@ -1,7 +1,7 @@
 //! ConfirmDead: an operator confirms that no process of a part is alive on a node, for one token or all of them.
 //!
 //! Releases parts that are Stuck or Held, and removes orphans, which keep their jobs on hold. Refuses NOT_FOUND (node),
-//! NOT_STUCK if there is neither.
+//! NOT_STUCK if there is neither. After a restore it also ends the wait for the node's history.
 
 use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, DONE, unknown_node};
@@ -26,7 +26,8 @@ pub(super) fn apply(
         .collect();
     let named = |orphan: &Orphan| state.meta.level >= 2 && token.is_none_or(|token| token == orphan.token);
     let (gone, left): (Vec<Orphan>, Vec<Orphan>) = alloc.orphans.iter().cloned().partition(named);
-    if stuck.is_empty() && gone.is_empty() {
+    let was_awaited = token.is_none() && state.stop_awaiting(node);
+    if stuck.is_empty() && gone.is_empty() && !was_awaited {
         let detail = format!("node {} has no such part that is stuck", state.node_name(node));
         return Err(Rejection::new(Code::NotStuck, detail));
     }

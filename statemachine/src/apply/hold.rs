@@ -42,7 +42,7 @@ pub(super) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
     let has_other = holds.user || holds.launch || has_held;
     let restore = holds.restore && has_other && state.meta.level >= 2;
     if has_other || holds.restore {
-        state.change_job(ctx, id, |state, _| {
+        state.change_job(ctx, id, |state, ctx| {
             state.jobs.update(&id, |job| {
                 job.value.holds.user = false;
                 job.value.holds.launch = false;
@@ -52,6 +52,7 @@ pub(super) fn release(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
                 }
             });
             state.tasks.update(&TaskKey::only(id), |task| task.value.excused_in_row = 0);
+            state.settle_recovered(ctx, id);
         });
     }
     DONE

@@ -163,9 +163,10 @@ pub(super) fn dismiss(state: &mut State, ctx: &mut Ctx<'_>, home: [u8; 16], why:
     }
 }
 
-/// Of a loan that went back nothing is kept: it is among those that are refused for good.
+/// Of a loan that went back without an attempt nothing is kept: it is among those that are refused for good.
 fn file(state: &mut State, key: GuestKey) {
-    let Some(guest) = state.guests.remove(&key).filter(|guest| !guest.has_gone_back()) else { return };
+    let is_kept = |guest: &Guest| !guest.has_gone_back() || guest.has_run() && state.meta.level >= 3;
+    let Some(guest) = state.guests.remove(&key).filter(|guest| is_kept(guest)) else { return };
     let mut guest = Guest { at_ms: state.meta.clock_ms, ..(*guest).clone() };
     if let Some(last) = &mut guest.last {
         last.tried.drain(..last.tried.len().saturating_sub(1));

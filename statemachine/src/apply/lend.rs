@@ -47,6 +47,16 @@ fn borrower(state: &State, lend: &Lend) -> Option<([u8; 16], Token)> {
     (waits && has_room && may && is_below_limit).then_some((partner.cluster, partner.life))
 }
 
+/// If `id` is a task that has not begun, the next task of its array becomes a job. Tasks begin in order.
+pub(super) fn begin_towards(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Option<JobId> {
+    let (array, _) = state.unbegun_task(id)?;
+    let number = u32::try_from(id.0 - array.nth_task(0).0).unwrap_or(u32::MAX);
+    state.change_job(ctx, array, |state, _| {
+        state.jobs.update(&array, |job| job.value.progress_mut().map(|it| it.release(&[(number, number)])))
+    });
+    begin_task(state, ctx, array)
+}
+
 /// The array's next task becomes a job, whatever the array waits for.
 fn begin_task(state: &mut State, ctx: &mut Ctx<'_>, array: JobId) -> Option<JobId> {
     let (tasks, progress) = state.jobs.get(&array)?.value.array()?;
@@ -132,14 +142,10 @@ fn adopt(state: &mut State, ctx: &mut Ctx<'_>, partner: ([u8; 16], &str), life: 
         if !state.may_adopt(id, loan) {
             continue;
         }
-        if let Some((array, _)) = state.unbegun_task(id) {
-            let number = u32::try_from(id.0 - array.nth_task(0).0).unwrap_or(u32::MAX);
-            state.change_job(ctx, array, |state, _| {
-                state.jobs.update(&array, |job| job.value.progress_mut().map(|it| it.release(&[(number, number)])))
-            });
-            while begin_task(state, ctx, array).is_some_and(|begun| begun < id) {}
-        }
-        if let Some(token) = state.lease_of(id) {
+        while begin_towards(state, ctx, id).is_some_and(|begun| begun < id) {}
+        if state.meta.level >= 3 {
+            state.change_job(ctx, id, |state, ctx| state.supersede(ctx, id));
+        } else if let Some(token) = state.lease_of(id) {
             let ruling = Ruling::new(VerdictKind::Lost, "the job was lent after the copy that this cluster is from");
             // An earlier verdict stands.
             let _ = state.change_job(ctx, id, |state, ctx| state.decide(ctx, token, ruling));
@@ -243,7 +249,7 @@ fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &Tried, verdi
 }
 
 /// Closes the job's loan. An attempt whose end was not told is LOST.
-fn close(state: &mut State, id: JobId, remark: &str) -> Option<Loan> {
+pub(super) fn close(state: &mut State, id: JobId, remark: &str) -> Option<Loan> {
     let loan = state.jobs.update(&id, |job| {
         job.value.holds.away = false;
         let lending = job.value.lending_mut();
@@ -300,7 +306,8 @@ fn come_back(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, remark: &str) {
 }
 
 /// Ends a job that was cancelled or skipped while a partner could have run it.
-fn end_if_due(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
+pub(super) fn end_if_due(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
+    state.settle_recovered(ctx, id);
     let Some(job) = state.jobs.get(&id).map(|job| &job.value).filter(|job| job.ended.is_none()) else { return };
     match job.lending().and_then(|lending| lending.skipped_by) {
         Some(parent) => state.end_unstarted(ctx, TaskKey::only(id), By::Skip, Some(EndCause::Parent(parent))),

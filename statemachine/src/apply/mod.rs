@@ -4,6 +4,7 @@
 //! A command checks everything before it changes anything, so a refused command has changed nothing.
 
 mod abroad;
+mod adopt;
 mod authorize;
 mod calendar;
 mod cancel;
@@ -37,6 +38,7 @@ mod people;
 mod plan;
 mod policy;
 mod preempt;
+mod reconcile;
 mod register;
 pub(crate) mod renamed;
 mod report;
@@ -234,6 +236,7 @@ impl State {
             Command::SetLicense { name, count } => license::set(self, &name, count),
             Command::SetPartition { name, partition } => partition::set(self, &name, partition.as_ref()),
             Command::Traced { rev } => traced::apply(self, rev),
+            Command::History(history) => reconcile::apply(self, ctx, &history),
             Command::Federate(change) => federate::apply(self, ctx, &change),
         }
     }

@@ -35,6 +35,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) -> Result<
     // Removes the node's timer.
     state.set_admin(id, NodeAdmin::Ready);
     state.forget_lacks(id);
+    state.stop_awaiting(id);
     state.nodes.remove(&id);
     state.allocs.remove(&id);
     state.index.node_by_name.remove(&node.name);

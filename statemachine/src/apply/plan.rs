@@ -76,7 +76,8 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, R
         if let Some(job) = state.jobs.get(&task.job) {
             state.index.count_lease(token, &job.value, true);
         }
-        fence_gpus(state, ctx, task, token, &lease);
+        ctx.tell(Change::JobFenced { task, token });
+        fence_gpus(state, ctx, token, &lease.parts);
         state.note_begin(task.job, token);
         // With this attempt a guest has used up the tokens of its loan.
         if place.attempt >= loans::ATTEMPTS && state.jobs.get(&task.job).is_some_and(|job| job.value.origin().is_some())
@@ -307,8 +308,8 @@ fn take_parts(state: &mut State, token: Token, tenant: TenantId, lease: &Lease) 
     state.charge(tenant, lease);
 }
 
-fn fence_gpus(state: &mut State, ctx: &mut Ctx<'_>, task: TaskKey, token: Token, lease: &Lease) {
-    let slots = lease.parts.iter().flat_map(|part| part.gpu_order.iter().map(|slot| (part.node, *slot)));
+pub(super) fn fence_gpus(state: &mut State, ctx: &mut Ctx<'_>, token: Token, parts: &[Part]) {
+    let slots = parts.iter().flat_map(|part| part.gpu_order.iter().map(|slot| (part.node, *slot)));
     let gpus: Vec<GpuUuid> = slots.filter_map(|(node, slot)| state.gpu_uuid(node, slot)).collect();
     for gpu in &gpus {
         let raised = state.gpu_tokens.update(gpu, |fence| {
@@ -319,7 +320,7 @@ fn fence_gpus(state: &mut State, ctx: &mut Ctx<'_>, task: TaskKey, token: Token,
             state.gpu_tokens.insert(*gpu, Versioned::new(ctx.rev, token));
         }
     }
-    ctx.tell(Change::JobFenced { task, token });
+
     if !gpus.is_empty() {
         ctx.tell(Change::GpusFenced { token, gpus });
     }

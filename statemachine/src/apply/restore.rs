@@ -13,14 +13,14 @@
 //! | given locks to other clients | every session ends: a lock must be acquired again, with a new token |
 //!
 //! Leases in the backup stay: the agent reports whether they run, ended or are dead, or falls silent. One that has not
-//! started never does. A running attempt that the backup does not know is an orphan, and is killed (`register`).
+//! started never does. Later attempts are adopted (`reconcile`); below level 3 they are orphans, and are killed.
 //!
-//! The hold ends with time, or by `Release`. It does not end when all machines of the backup are back, since a machine
-//! that joined after the backup may run an attempt too.
+//! The hold ends by `Release`, or when all machines of the backup have reported and its time is over: a machine that joined
+//! after the backup may run an attempt too.
 //!
 //! Refuses GENERATION_STALE, LIMIT. Its work is not bounded: it runs once, before there are clients.
 
-use super::{host, lend, session};
+use super::{host, lend, reconcile, session};
 use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, DONE};
 use crate::id::*;
@@ -59,6 +59,10 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, withi
         host::stop_guests(state, ctx);
     }
     distrust_nodes(state, ctx);
+    if state.meta.level >= 3 {
+        let awaited = state.nodes.iter().filter(|(_, node)| !node.value.admin.is_shut_out()).map(|(id, _)| *id);
+        state.meta.reconciliation = Some(Reconciliation { awaited: awaited.collect() });
+    }
     end_sessions(state, ctx)?;
     end_watches(state, ctx);
     DONE
@@ -92,7 +96,14 @@ fn hold_live_jobs(state: &mut State, ctx: &mut Ctx<'_>) {
     let live: Vec<JobId> = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).map(|(id, _)| *id).collect();
     for id in live {
         state.change_job(ctx, id, |state, _| {
-            state.jobs.update(&id, |job| job.value.holds.restore = true);
+            let may_miss_deadline = state.jobs.update(&id, |job| {
+                job.value.holds.restore = true;
+                job.value.spec.deadline_wall_ms() != 0 && job.value.recovered().is_none()
+            });
+            // It may have started in time, so it counts as undecided and is not cancelled yet.
+            if state.meta.level >= 3 && may_miss_deadline == Some(true) && state.lease_of(id).is_none() {
+                state.set_recovered(id, Some(Recovered::Parts(Default::default())));
+            }
         });
     }
 }
@@ -132,19 +143,27 @@ pub(super) fn heard(admin: NodeAdmin) -> NodeAdmin {
     }
 }
 
-/// Cluster time at which the first hold `restore` ends.
+/// Cluster time at which reconciliation or the first hold `restore` ends.
 pub(super) fn next_due_ms(state: &State) -> Option<u64> {
+    if state.meta.reconciliation.is_some() {
+        return reconcile::end_ms(state);
+    }
     let (span_ms, _) = state.index.restoring.get_min()?;
     Some(state.meta.restored_ms.unwrap_or(0).saturating_add(*span_ms))
 }
 
 /// Ends the `restore` holds whose time is over, at most `limit`.
 pub(super) fn end_holds(state: &mut State, ctx: &mut Ctx<'_>, limit: u32) {
+    reconcile::finish(state, ctx, limit as usize);
+    if state.meta.reconciliation.is_some() {
+        return;
+    }
     for _ in 0..limit {
         let due = next_due_ms(state).is_some_and(|due_ms| due_ms <= state.meta.clock_ms);
         let Some((_, id)) = state.index.restoring.get_min().copied().filter(|_| due) else { return };
-        state.change_job(ctx, id, |state, _| {
+        state.change_job(ctx, id, |state, ctx| {
             state.jobs.update(&id, |job| job.value.holds.restore = false);
+            state.settle_recovered(ctx, id);
         });
     }
 }

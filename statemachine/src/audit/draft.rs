@@ -127,6 +127,7 @@ impl Draft {
             | Command::NodeAdmin { .. }
             | Command::Preempt(_)
             | Command::Checkpoint { .. }
+            | Command::History(_)
             | Command::Txn(_)
             | Command::Traced { .. }
             // The replica that removes another one leaves a note.

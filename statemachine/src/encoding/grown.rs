@@ -129,6 +129,8 @@ pub const FIELDS: &[Field] = &[
     Field { number: 100, of: "AttemptRow", name: "stay", level: 2 },
     Field { number: 101, of: "Ended", name: "unbegun", level: 2 },
     Field { number: 102, of: "RegisterNode", name: "began_ms", level: 2 },
+    Field { number: 103, of: "Meta", name: "reconciliation", level: 3 },
+    Field { number: 104, of: "Rare", name: "recovered", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

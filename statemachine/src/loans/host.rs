@@ -109,7 +109,9 @@ impl State {
 
     fn holdings(&self, home: &Partner) -> Holdings {
         let all = self.guests_of(home.cluster, false).chain(self.guests_of(home.cluster, true));
-        let held = all.filter(|(_, guest)| !guest.has_gone_back()).map(|(loan, guest)| (loan, guest.home_job));
+        let held = all
+            .filter(|(_, guest)| !guest.has_gone_back() || guest.has_run())
+            .map(|(loan, guest)| (loan, guest.home_job));
         Holdings { guests: held.collect(), has_more: false, partners: home.partners.clone() }
     }
 
@@ -184,6 +186,11 @@ impl State {
 }
 
 impl Guest {
+    /// Of a guest that has ended. A restored home must learn that its own earlier attempts were given up.
+    pub(crate) fn has_run(&self) -> bool {
+        self.last.as_ref().is_some_and(|news| news.stamp.attempts > 0)
+    }
+
     pub(crate) fn has_gone_back(&self) -> bool {
         self.last.as_ref().and_then(|news| news.end.as_ref()).is_some_and(|end| end.outcome.is_none())
     }

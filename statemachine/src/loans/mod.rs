@@ -9,7 +9,7 @@
 //! 4. A guest's fencing tokens are home's: the loan's id and the 255 behind it.
 //! 5. A restored partner gives nothing back until attempts that it can't know are dead. Its guests run on, and start no more.
 //! 6. In a restored home, jobs that may leave neither start nor end until each partner has said what it holds, and which
-//!    other partners of home it knows. The newest loan of a job is taken up. Only an attempt of the copy ends its job before.
+//!    other partners of home it knows. The newest loan of a job is taken up.
 
 mod check;
 mod home;
@@ -104,7 +104,7 @@ pub struct Statement {
 /// What a partner has of a home that was restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holdings {
-    /// Each loan that has not gone back, with home's id of its job.
+    /// Each loan that has had an attempt or has not gone back, with home's id of its job.
     pub guests: Vec<(Token, JobId)>,
     /// Home has left some of them for its next command.
     pub has_more: bool,

@@ -3,7 +3,7 @@
 use planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
-use super::{Array, ArrayRole, Changed, Element, JobSpec, Lending, Origin, Progress};
+use super::{Array, ArrayRole, Changed, Element, JobSpec, Lending, Origin, Progress, Recovered};
 use crate::encoding::grown::Grown;
 use crate::id::*;
 
@@ -52,9 +52,15 @@ pub struct Rare {
     /// Set if a partner cluster has lent the job to this one.
     #[serde(with = "Grown::<96>")]
     pub origin: Option<Box<Origin>>,
+    #[serde(with = "Grown::<104>")]
+    pub recovered: Option<Box<Recovered>>,
 }
 
 impl Job {
+    pub fn recovered(&self) -> Option<&Recovered> {
+        self.rare.as_ref()?.recovered.as_deref()
+    }
+
     /// The accepted cancel, if any.
     pub fn stop(&self) -> Option<Stop> {
         self.rare.as_ref()?.stop

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Federation, Invitation, License, Partition};
+use super::{Federation, Invitation, License, Partition, Reconciliation};
 use crate::encoding::grown::Grown;
 use crate::id::*;
 use crate::settings::{FORMER_LEASE_MS, LEASE_MS, Settings};
@@ -81,6 +81,8 @@ pub struct Meta {
     pub traced_rev: Revision,
     #[serde(with = "Grown::<93>")]
     pub federation: Federation,
+    #[serde(with = "Grown::<103>")]
+    pub reconciliation: Option<Reconciliation>,
 }
 
 impl Meta {

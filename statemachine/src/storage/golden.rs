@@ -91,6 +91,14 @@ fn records_are_encoded_as_they_were() {
         Planning { default_class: "normal".into(), max_priority: Some(-3), lease_ms: 600_000, ..Planning::default() };
     let settings = Settings { planning: site, ..Settings::default() };
     golden.record("meta.site", &Meta { level: 2, settings, ..meta() });
+    let reconciliation = Some(Reconciliation { awaited: [NodeId(4), NodeId(300)].into() });
+    golden.record("meta.reconciliation", &Meta { level: 3, reconciliation, ..meta() });
+    let parts = Recovered::Parts([(NodeId(4), (300, commands::past_part()))].into());
+    for (name, recovered) in [("job.parts", parts), ("job.deferred", Recovered::Result(result(TaskOutcome::Succeeded)))]
+    {
+        let rare = Some(Rare { recovered: Some(recovered.into()), ..Rare::default() }.into());
+        golden.record(name, &versioned(Job { rare, ..job() }));
+    }
     golden.record("meta.paused", &Meta { level: 2, paused_ms: 70_000, resumes: true, ..meta() });
     golden.record("job", &versioned(job()));
     let plain = JobSpec { terms: None, ..spec() };

@@ -23,6 +23,7 @@ mod nodes;
 mod partners;
 mod people;
 mod preemption;
+mod reconcile;
 mod requests;
 mod reservations;
 mod restore;

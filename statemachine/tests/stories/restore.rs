@@ -15,6 +15,13 @@ fn restore(world: &mut World, generation: u32) -> Outcome {
     world.run(Command::Restore { generation, within_ms: 0 })
 }
 
+/// Registers the node, which has nothing to add.
+fn rejoin(world: &mut World, node: RegisterNode) -> (NodeId, u64) {
+    let (node, epoch) = world.register(node);
+    world.run(Command::History(History { node, epoch, parts: Vec::new(), is_last: true }));
+    (node, epoch)
+}
+
 fn is_done(outcome: &Outcome) -> bool {
     *outcome == Outcome::Done(Reply::Stored(StoredReply::Done))
 }
@@ -26,7 +33,7 @@ fn running_part(token: Token, job: JobId, node: &RegisterNode) -> RunningPart {
 #[test]
 fn no_old_token_id_or_revision_is_ever_given_out_again() {
     let mut world = World::new();
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
     let first = world.submit(one_gpu());
     let old = world.place(first, &[node]).expect("it fits");
     let rev = world.state.meta.rev;
@@ -36,7 +43,7 @@ fn no_old_token_id_or_revision_is_ever_given_out_again() {
     assert!(world.state.events_since(rev).is_err(), "a watch of the old generation is told so");
     let second = world.submit(one_gpu());
     assert!(second.0 > first.0 + 1_000_000);
-    let epoch = world.register(machine("n1", 1, 2)).1;
+    let epoch = rejoin(&mut world, machine("n1", 1, 2)).1;
     assert!(epoch > 1_000_000);
     let new = world.place(second, &[node]).expect("a new job waits for nothing");
     assert_eq!((new.generation(), new.counter()), (77, 1));
@@ -47,11 +54,11 @@ fn no_old_token_id_or_revision_is_ever_given_out_again() {
 fn two_restores_of_one_minute_give_out_other_tokens_and_jobs() {
     let restored = |within_ms: u16, entries: usize| {
         let mut world = World::new();
-        let (node, _) = world.register(machine("n1", 1, 2));
+        let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
         // The salt of an entry is drawn; here it counts the entries.
         (0..entries).for_each(|_| world.wait(1));
         assert!(is_done(&world.run(Command::Restore { generation: 77, within_ms })));
-        world.register(machine("n1", 1, 2));
+        rejoin(&mut world, machine("n1", 1, 2));
         let job = world.submit(one_gpu());
         (world.place(job, &[node]).expect("a new job waits for nothing"), job)
     };
@@ -74,7 +81,7 @@ fn a_generation_that_is_not_above_the_known_ones_is_refused_and_changes_nothing(
     assert_eq!(no.code, Code::Limit);
     assert_eq!(world.state.digest_from_scratch(), before);
     // An agent that saw a later generation lifts the counter: that one counts too.
-    world.register(RegisterNode { max_token: Token::first_of(9), ..machine("n1", 1, 2) });
+    rejoin(&mut world, RegisterNode { max_token: Token::first_of(9), ..machine("n1", 1, 2) });
     assert!(matches!(restore(&mut world, 9), Outcome::Rejected(_)));
     assert!(is_done(&restore(&mut world, 10)));
 }
@@ -82,11 +89,11 @@ fn a_generation_that_is_not_above_the_known_ones_is_refused_and_changes_nothing(
 #[test]
 fn a_job_of_the_backup_starts_when_no_attempt_of_the_old_life_can_be_alive() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 2));
+    rejoin(&mut world, machine("n1", 1, 2));
     let id = world.submit(one_gpu());
     let span_ms = span_ms(&world, id);
     restore(&mut world, 1);
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
     assert_eq!(world.state.job_view(id).unwrap().task.holds.names(), ["RESTORE"]);
     world.wait(span_ms - 1);
     assert_eq!(world.place(id, &[node]).map_err(|no| no.code), Err(Code::TaskGone));
@@ -98,10 +105,10 @@ fn a_job_of_the_backup_starts_when_no_attempt_of_the_old_life_can_be_alive() {
 #[test]
 fn a_person_may_say_that_nothing_of_a_job_is_left() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 2));
+    rejoin(&mut world, machine("n1", 1, 2));
     let id = world.submit(one_gpu());
     restore(&mut world, 1);
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
     world.run(Command::Release { job: id });
     assert!(world.place(id, &[node]).is_ok());
 }
@@ -110,11 +117,11 @@ fn a_person_may_say_that_nothing_of_a_job_is_left() {
 #[test]
 fn the_release_of_a_users_hold_says_nothing_of_old_attempts() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 2));
+    rejoin(&mut world, machine("n1", 1, 2));
     let id = world.submit(one_gpu());
     world.run(Command::Hold { job: id });
     restore(&mut world, 1);
-    let (node, _) = world.register(machine("n1", 1, 2));
+    let (node, _) = rejoin(&mut world, machine("n1", 1, 2));
     world.run(Command::Release { job: id });
     assert_eq!(world.state.job_view(id).unwrap().task.holds.names(), ["RESTORE"]);
     world.run(Command::Release { job: id });
@@ -134,16 +141,16 @@ fn a_hold_and_its_release_leave_the_hold_of_a_restore() {
 #[test]
 fn a_machine_takes_no_work_until_its_agent_has_registered_and_a_drained_one_stays_so() {
     let mut world = World::new();
-    world.register(machine("n1", 1, 2));
-    let (drained, _) = world.register(machine("n2", 2, 2));
+    rejoin(&mut world, machine("n1", 1, 2));
+    let (drained, _) = rejoin(&mut world, machine("n2", 2, 2));
     let out = NodeOut { reason: "fans".into(), evict_in_ms: None };
     world.run(Command::NodeAdmin { node: drained, out: Some(out) });
     restore(&mut world, 1);
     let id = world.submit(one_gpu());
     assert_eq!(world.place(id, &[NodeId(1)]).map_err(|no| no.code), Err(Code::NodeNotReady));
-    world.register(machine("n2", 2, 2));
+    rejoin(&mut world, machine("n2", 2, 2));
     assert_eq!(world.place(id, &[drained]).map_err(|no| no.code), Err(Code::NodeNotReady));
-    world.register(machine("n1", 1, 2));
+    rejoin(&mut world, machine("n1", 1, 2));
     assert!(world.place(id, &[NodeId(1)]).is_ok());
 }
 
@@ -151,7 +158,7 @@ fn a_machine_takes_no_work_until_its_agent_has_registered_and_a_drained_one_stay
 fn what_runs_on_is_kept_what_ended_meanwhile_is_committed_and_what_died_runs_again() {
     let mut world = World::new();
     let n1 = machine("n1", 1, 4);
-    let (node, _) = world.register(n1.clone());
+    let (node, _) = rejoin(&mut world, n1.clone());
     let jobs: Vec<JobId> = (0..3).map(|_| world.submit(one_gpu())).collect();
     let tokens: Vec<Token> = jobs.iter().map(|id| world.place(*id, &[node]).expect("it fits")).collect();
     for token in &tokens {
@@ -160,15 +167,19 @@ fn what_runs_on_is_kept_what_ended_meanwhile_is_committed_and_what_died_runs_aga
     restore(&mut world, 1);
     let finished =
         FinishedPart { token: tokens[1], exits: exits(0, 1, 0, ExitCause::Own), consumed: Default::default() };
-    world.register(RegisterNode {
-        running: vec![running_part(tokens[0], jobs[0], &n1)],
-        finished: vec![finished],
-        dead: vec![tokens[2]],
-        max_token: tokens[2],
-        ..n1
-    });
+    rejoin(
+        &mut world,
+        RegisterNode {
+            running: vec![running_part(tokens[0], jobs[0], &n1)],
+            finished: vec![finished],
+            dead: vec![tokens[2]],
+            max_token: tokens[2],
+            ..n1
+        },
+    );
+    world.wait(10_000);
     let shown: Vec<String> = jobs.iter().map(|id| world.shown(*id)).collect();
-    assert_eq!(shown, ["RUNNING", "SUCCEEDED", "RETRYING"]);
+    assert_eq!(shown, ["RUNNING", "SUCCEEDED", "PENDING"]);
     let result = world.state.tasks.get(&TaskKey::only(jobs[1])).unwrap().value.result.clone().expect("committed");
     assert_eq!(result.token, Some(tokens[1]));
     world.wait(span_ms(&world, jobs[2]));
@@ -184,18 +195,18 @@ fn what_runs_on_is_kept_what_ended_meanwhile_is_committed_and_what_died_runs_aga
 fn an_attempt_that_the_backup_does_not_know_is_killed_before_its_job_runs_again() {
     let mut world = World::new();
     let (n1, n2) = (machine("n1", 1, 2), machine("n2", 2, 2));
-    let (first, _) = world.register(n1.clone());
+    let (first, _) = rejoin(&mut world, n1.clone());
     let id = world.submit(one_gpu());
     let old = world.place(id, &[first]).expect("it fits");
     restore(&mut world, 1);
     // After the backup the attempt was lost on n1, and another one began on n2.
     let later = Token(old.0 + 5);
-    world.register(RegisterNode { dead: vec![old], max_token: old, ..n1 });
+    rejoin(&mut world, RegisterNode { dead: vec![old], max_token: old, ..n1 });
     let orphan = RegisterNode { running: vec![running_part(later, id, &n2)], max_token: later, ..n2.clone() };
-    let (second, _) = world.register(orphan);
+    let (second, _) = rejoin(&mut world, orphan);
     world.wait(span_ms(&world, id));
     assert_eq!(world.place(id, &[first]).map_err(|no| no.code), Err(Code::TaskGone), "it runs on n2 still");
-    world.register(RegisterNode { dead: vec![later], max_token: later, ..n2 });
+    rejoin(&mut world, RegisterNode { dead: vec![later], max_token: later, ..n2 });
     world.wait(1);
     let again = world.place(id, &[second]).expect("nothing of it is left");
     assert!(again > later);
@@ -206,11 +217,11 @@ fn an_attempt_that_the_backup_does_not_know_is_killed_before_its_job_runs_again(
 fn an_attempt_that_had_not_started_in_the_backup_goes_on_if_it_runs_and_else_never_starts() {
     let mut world = World::new();
     let n1 = machine("n1", 1, 2);
-    let (node, _) = world.register(n1.clone());
+    let (node, _) = rejoin(&mut world, n1.clone());
     let (runs, never_began) = (world.submit(one_gpu()), world.submit(one_gpu()));
     let tokens = [runs, never_began].map(|id| world.place(id, &[node]).expect("it fits"));
     restore(&mut world, 1);
-    world.register(RegisterNode { running: vec![running_part(tokens[0], runs, &n1)], max_token: tokens[0], ..n1 });
+    rejoin(&mut world, RegisterNode { running: vec![running_part(tokens[0], runs, &n1)], max_token: tokens[0], ..n1 });
     assert_eq!(world.shown(runs), "RUNNING");
     let verdict = world.state.leases.get(&tokens[1]).unwrap().value.verdict.as_ref().map(|verdict| verdict.kind);
     assert_eq!(verdict, Some(VerdictKind::Preempted));
@@ -224,16 +235,16 @@ fn an_attempt_that_had_not_started_in_the_backup_goes_on_if_it_runs_and_else_nev
 fn an_attempt_of_the_backup_that_still_waits_for_its_image_never_starts() {
     let mut world = World::new();
     let n1 = machine("n1", 1, 2);
-    let (node, _) = world.register(n1.clone());
+    let (node, _) = rejoin(&mut world, n1.clone());
     let id = world.submit(one_gpu());
     let token = world.place(id, &[node]).expect("it fits");
     let pulls = RunningPart { started: false, ..running_part(token, id, &n1) };
     let pulls = RegisterNode { running: vec![pulls], max_token: token, ..n1 };
     let verdict = |world: &World| world.state.leases.get(&token).unwrap().value.verdict.as_ref().map(|it| it.kind);
-    world.register(pulls.clone());
+    rejoin(&mut world, pulls.clone());
     assert_eq!(verdict(&world), None, "a new agent alone ends nothing");
     restore(&mut world, 1);
-    world.register(pulls);
+    rejoin(&mut world, pulls);
     assert_eq!(verdict(&world), Some(VerdictKind::Preempted));
 }
 

@@ -38,7 +38,7 @@ enum Verb {
     /// Make of a copy the first replica of a new group, without a running cluster
     #[command(after_help = "\
 The old replicas must never run again. The new group keeps the cluster's id and is a new generation of it, whose tokens are all
-higher. Jobs that had not ended start no attempt for the span of their lease, in which attempts that the copy does not know die.
+higher. Agents report what ran since the copy. Its other jobs start after all nodes have reported and one lease has passed.
 Agents register anew, and kill such attempts. Jobs that the copy does not know are lost: submit them again.
 
 A copy of a secure cluster has no key of its CA: the new replica starts once ca.key of an old one is in its directory.")]

@@ -9,7 +9,7 @@ use crate::agent::admission;
 use crate::agent::containers::{Kind, LABEL};
 use crate::agent::core::{Event, Listing};
 use crate::agent::session::{another_cluster, for_registration, is_final, is_removed, with_advice};
-use crate::agent::{Error, Left, ages};
+use crate::agent::{Error, Left};
 
 /// A registration with more labels is refused.
 const LABELS: usize = 32;
@@ -29,6 +29,8 @@ impl Agent {
             after_epoch: listing.after_epoch,
             instance: self.identity.instance.to_vec().into(),
             has_other_name: first && self.other_name().is_some(),
+            has_history: true,
+            looked_up: false,
         };
         let client = for_registration(&self.client, listing.overtaken);
         let (events, refusals) = (self.senders.events.clone(), self.senders.refusals.clone());
@@ -36,9 +38,10 @@ impl Agent {
         let (servers, known) = (self.options.servers.clone(), self.joined.cluster.clone());
         let (membership, name) = (self.identity.membership.clone(), self.facts.name.clone());
         let (dir, checkpoints) = (self.identity.dir.clone(), self.checkpoints.clone());
+        let (history, unsettled) = (self.history.clone(), self.core.unsettled(crate::clock::boot_ms()));
         tokio::spawn(async move {
-            let event = match ages::register(&client, &checkpoints, request).await {
-                Ok(reply) if reply.incarnation < generation => {
+            let event = match history.register(&client, &checkpoints, request, unsettled).await {
+                Ok((reply, _)) if reply.incarnation < generation => {
                     let leader = client.leader().unwrap_or_default();
                     client.found_silent(&leader);
                     if troubles.is_news("an older generation") {
@@ -48,8 +51,11 @@ impl Agent {
                     }
                     Event::RegisterFailed
                 }
-                Ok(reply) if reply.node_id == 0 => Event::Overtaken { epoch: reply.epoch },
-                Ok(reply) => Event::Registered(reply),
+                Ok((reply, _)) if reply.node_id == 0 => Event::Overtaken { epoch: reply.epoch },
+                Ok((reply, undecided)) => {
+                    let _ = events.send(Event::Undecided(undecided));
+                    Event::Registered(reply)
+                }
                 Err(error) if first && is_final(&error) || is_removed(&error) => {
                     // The refusal may be that of the directory's own cluster, while the user named another one.
                     let asked = another_cluster(&servers, &known).await.unwrap_or_default();

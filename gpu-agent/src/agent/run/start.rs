@@ -34,6 +34,7 @@ use crate::agent::fence::{Fence, Found};
 use crate::agent::files::{Files, Lane};
 use crate::agent::forker::Forker;
 use crate::agent::health_reports::HealthReports;
+use crate::agent::history::History;
 use crate::agent::home::{Home, host_name, host_of};
 use crate::agent::identity::{Identity, Joined, Membership, name_of};
 use crate::agent::input::{CLIENT_COMES, Inputs};
@@ -156,6 +157,7 @@ impl Agent {
                 tracing::debug!(token, %error, "failed to create the attempt's checkpoint log");
             }
         }
+        let history = History::new(attempts.clone(), lane.handle.clone());
         let max_token = fence.content.max_token;
         let weakly_held = if namespace.is_some() { weakly_held(&attempts, &fence, &boot) } else { BTreeMap::new() };
         let turnover = Turnover::new(&options, &facts.name, backend.clone(), attempts.clone());
@@ -183,6 +185,7 @@ impl Agent {
             max_token,
             shims,
             checkpoints,
+            history,
             ports: Arc::new(Mutex::new(Ports::new(options.ports.clone()))),
             orders,
             senders,

@@ -59,6 +59,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::SetPartition { .. } => "set_partition",
         Command::Traced { .. } => "traced",
         Command::Federate(_) => "federate",
+        Command::History(_) => "history",
     }
 }
 
@@ -275,7 +276,27 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Traced { rev: Revision(70_000) },
         Command::HoldTasks { array: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)], held: true },
         Command::Federate(Box::new(Federate::Leave { name: "berlin".into() })),
+        Command::History(History { node: NodeId(4), epoch: 300, parts: vec![past_part()], is_last: true }),
     ]
+}
+
+pub(super) fn past_part() -> PastPart {
+    PastPart {
+        token: Token(300),
+        job: JobId(7),
+        attempt: 2,
+        nodes: 3,
+        first_rank: 4,
+        ranks: 1,
+        gpus: vec![GpuUuid([5; 16])],
+        cores_by_numa: vec![6, 0],
+        mem_mib: 1_024,
+        ttl_ms: 70_000,
+        is_running: true,
+        began_ms: 9,
+        checkpoint: Some(("/c".into(), 8)),
+        ..PastPart::default()
+    }
 }
 
 pub(super) fn partition() -> Partition {

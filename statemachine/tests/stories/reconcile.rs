@@ -1,0 +1,164 @@
+//! A restored cluster learns from its nodes what happened since the backup.
+
+use statemachine::command::*;
+use statemachine::record::*;
+use statemachine::spec::{Shape, Terms};
+use statemachine::*;
+
+use crate::world::*;
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn node(number: u8) -> RegisterNode {
+    machine(&format!("n{number}"), number, 2)
+}
+
+/// Two nodes and one job.
+fn site(job: SubmitJob) -> (World, JobId) {
+    let mut world = World::new();
+    world.register(node(1));
+    world.register(node(2));
+    let id = world.submit(job);
+    (world, id)
+}
+
+fn restore(world: &mut World) {
+    world.run(Command::Restore { generation: 1, within_ms: 0 });
+}
+
+/// Attempt `n`, with token `n`. `code`: `None` while it runs.
+fn attempt(job: JobId, n: u32, code: Option<i32>) -> PastPart {
+    let exits = code.map(|code| exits(0, 1, code, ExitCause::Own)).unwrap_or_default();
+    let (token, is_running) = (Token(n.into()), code.is_none());
+    PastPart { token, job, attempt: n, nodes: 1, ranks: 1, is_running, exits, ..PastPart::default() }
+}
+
+fn rejoin(world: &mut World, number: u8, mut parts: Vec<PastPart>) {
+    let mut register = node(number);
+    for part in &mut parts {
+        part.gpus = vec![register.gpus[0].uuid];
+        let PastPart { token, job, gpus, devices, exits, consumed, .. } = part.clone();
+        match part.is_running {
+            true => register.running.push(RunningPart { token, job, gpus, started: true, devices }),
+            false => register.finished.push(FinishedPart { token, exits, consumed }),
+        }
+    }
+    let (node, epoch) = world.register(register);
+    // The second one is a retry.
+    for _ in 0..2 {
+        world.run(Command::History(History { node, epoch, parts: parts.clone(), is_last: true }));
+    }
+}
+
+fn result(world: &World, job: JobId) -> Option<(TaskOutcome, u64)> {
+    world.task(job).result.as_ref().map(|result| (result.outcome, result.token.unwrap().0))
+}
+
+#[test]
+fn the_highest_token_wins_in_any_order_of_reports() {
+    for case in 0..8 {
+        let (is_in_backup, still_runs, is_reversed) = (case & 1 != 0, case & 2 != 0, case & 4 != 0);
+        let (mut world, id) = site(one_gpu());
+        if is_in_backup {
+            let token = world.place(id, &[NodeId(1)]).unwrap();
+            world.report(NodeId(1), token, PartReport::Started { port: 1 }).unwrap();
+        }
+        restore(&mut world);
+        let mut reports = [(1, attempt(id, 1, Some(0))), (2, attempt(id, 2, (!still_runs).then_some(0)))];
+        reports.rotate_left(is_reversed.into());
+        for (number, part) in reports {
+            world.wait(HOUR_MS);
+            assert_ne!(world.shown(id), "SUCCEEDED", "case {case}");
+            rejoin(&mut world, number, vec![part]);
+        }
+        if still_runs {
+            assert_eq!(world.shown(id), "RUNNING");
+            world.report(NodeId(2), Token(2), ended(0, 1, 0)).unwrap();
+        }
+        assert_eq!((result(&world, id), world.task(id).attempt), (Some((TaskOutcome::Succeeded, 2)), 2), "case {case}");
+    }
+}
+
+#[test]
+fn a_silent_node_holds_results_and_starts_until_someone_decides() {
+    let (silent, job) = (NodeId(2), JobId(1));
+    for decision in [
+        Command::ConfirmDead { node: silent, token: None },
+        Command::RemoveNode { node: silent },
+        Command::Release { job },
+    ] {
+        let (mut world, _) = site(one_gpu());
+        let other = world.submit(one_gpu());
+        restore(&mut world);
+        rejoin(&mut world, 1, vec![attempt(job, 1, Some(0))]);
+        world.wait(HOUR_MS);
+        assert!(result(&world, job).is_none() && world.place(other, &[NodeId(1)]).is_err());
+        world.run(decision);
+        world.wait(1);
+        assert_eq!(result(&world, job), Some((TaskOutcome::Succeeded, 1)));
+    }
+}
+
+#[test]
+fn a_gang_is_adopted_with_its_last_node_whatever_the_quota() {
+    let (mut world, id) = site(job(Shape { nodes: 2, ..gpus(1) }));
+    world.run(Command::SetTenant(
+        SetTenant { name: "default".into(), limit_gpus: Some(Some(1)), ..Default::default() }.into(),
+    ));
+    restore(&mut world);
+    let part = |first_rank| vec![PastPart { nodes: 2, first_rank, ttl_ms: HOUR_MS, ..attempt(id, 3, None) }];
+    rejoin(&mut world, 2, part(1));
+    assert_eq!(world.state.undecided_on(NodeId(2)), [Token(3)]);
+    rejoin(&mut world, 1, part(0));
+    assert_eq!((world.shown(id).as_str(), world.state.undecided_on(NodeId(2))), ("RUNNING", vec![]));
+    assert_eq!(world.state.leases.get(&Token(3)).unwrap().value.ttl_ms, HOUR_MS);
+    for rank in 0..2 {
+        world.report(NodeId(rank + 1), Token(3), ended(rank, 1, 0)).unwrap();
+    }
+    assert_eq!(result(&world, id), Some((TaskOutcome::Succeeded, 3)));
+}
+
+#[test]
+fn an_incomplete_gang_runs_again_from_its_newest_checkpoint() {
+    let (mut world, id) = site(job(Shape { nodes: 2, ..gpus(1) }));
+    restore(&mut world);
+    let part = |n, code| PastPart { nodes: 2, checkpoint: Some((format!("of-{n}"), 0)), ..attempt(id, n, code) };
+    rejoin(&mut world, 1, vec![part(2, None)]);
+    rejoin(&mut world, 2, vec![part(1, Some(1))]);
+    world.wait(HOUR_MS);
+    assert_eq!(world.state.undecided_on(NodeId(1)), []);
+    world.report(NodeId(1), Token(2), PartReport::Released).unwrap();
+    world.place(id, &[NodeId(1), NodeId(2)]).unwrap();
+    let task = world.task(id);
+    assert_eq!((task.attempt, task.used.retries, task.checkpoint.as_ref().unwrap().path.as_str()), (3, 0, "of-2"));
+}
+
+#[test]
+fn an_array_goes_on_after_the_tasks_that_ran_since_the_backup() {
+    let mut array = one_gpu();
+    array.spec.terms =
+        Some(Terms { array: Some(Array { ranges: vec![(0, 9)], throttle: 2 }), ..Terms::default() }.into());
+    let (mut world, id) = site(array);
+    restore(&mut world);
+    let task = |n, code| PastPart { attempt: 1, ..attempt(id.nth_task(n), n + 1, code) };
+    rejoin(&mut world, 1, vec![task(1, Some(0)), task(3, None)]);
+    rejoin(&mut world, 2, vec![task(0, Some(0)), task(2, Some(0))]);
+    world.wait(10_000);
+    assert_eq!([0, 1, 2, 3].map(|n| world.shown(id.nth_task(n))), ["SUCCEEDED", "SUCCEEDED", "SUCCEEDED", "RUNNING"]);
+    assert_eq!(world.state.task_to_start(id, 0).map(|task| task.index), Some(4));
+}
+
+#[test]
+fn a_node_that_returns_late_still_relays_the_checkpoint_of_a_lost_attempt() {
+    let (mut world, id) = site(one_gpu());
+    let (node, token) = (NodeId(1), world.place(id, &[NodeId(1)]).unwrap());
+    world.run(Command::NodeSilent { node, epoch: 1, tokens: vec![token] });
+    let record = |world: &mut World, actor| {
+        World::code(&world.run_as(actor, None, Command::Checkpoint { token, path: "late".into(), step: 1 }))
+    };
+    assert_eq!(record(&mut world, ""), Some(Code::TokenStale));
+    assert_eq!(record(&mut world, apply::RELAY_ACTOR), None);
+    world.place(id, &[NodeId(2)]).unwrap();
+    assert_eq!(world.task(id).checkpoint.as_ref().unwrap().path, "late");
+    assert_eq!(record(&mut world, apply::RELAY_ACTOR), Some(Code::TokenStale));
+}
