@@ -15,6 +15,7 @@ pub mod hex;
 pub mod image;
 mod interfaces;
 pub mod json;
+pub mod lease;
 pub mod members;
 pub mod named;
 pub mod names;

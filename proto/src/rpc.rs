@@ -153,6 +153,7 @@ impl Rpc {
             Rpc::JobsRecordCheckpoint => (Attempt, Nothing),
 
             Rpc::ClusterConfirmDead
+            | Rpc::ClusterExtendLeases
             | Rpc::ClusterSetNodeAdmin
             | Rpc::ClusterSetGpuAdmin
             | Rpc::ClusterPromoteReplica

@@ -48,7 +48,7 @@ impl State {
         self.check_partners()?;
         self.check_guests()?;
         self.check_reservations()?;
-        let wrong = self.meta.settings.planning.wrong();
+        let wrong = self.meta.settings.planning.wrong(self.meta.level);
         must(wrong.is_empty(), "policy_in_bounds", || wrong.join("; "))?;
         must(self.runs.len() <= USERS, "runs_bounded", || format!("run times of {} users are kept", self.runs.len()))?;
         for (user, runs) in self.runs.iter() {

@@ -205,6 +205,11 @@ pub enum Command {
     Federate(Box<Federate>),
     /// After a restore: what a node ran and still runs.
     History(History),
+    /// Gives running attempts a longer lease, until they end.
+    ExtendLeases {
+        tokens: Vec<Token>,
+        ttl_ms: u64,
+    },
 }
 
 impl Command {
@@ -214,7 +219,7 @@ impl Command {
             Command::RemoveNode { .. } | Command::UpdateJob(_) | Command::CancelTasks { .. } => 2,
             Command::Invite(_) | Command::Accept(_) => 2,
             Command::SetPerson { .. } | Command::CreateToken(_) | Command::RevokeToken { .. } => 2,
-            Command::History(_) => 3,
+            Command::History(_) | Command::ExtendLeases { .. } => 3,
             Command::ShutOut(_) => 2,
             Command::Note { .. } | Command::Txn(_) | Command::GpuAdmin { .. } | Command::SetLicense { .. } => 2,
             Command::SetPartition { .. } | Command::Traced { .. } => 2,

@@ -27,6 +27,9 @@ struct Standing {
     bound: Option<JobId>,
 }
 
+/// The last field is the TTL.
+type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64);
+
 /// What the keyspace shows of a job, and what else a change must be compared by.
 #[derive(PartialEq, Eq)]
 struct Shown {
@@ -35,7 +38,7 @@ struct Shown {
     task: TaskView,
     /// The last revision of `/state/ID`.
     rev: Revision,
-    lease: Option<(Token, LeasePhase, Option<VerdictKind>, Option<Master>)>,
+    lease: Option<ShownLease>,
     result: bool,
     /// Starts and ends that this job waits for.
     parents: Vec<Awaited>,
@@ -140,7 +143,7 @@ impl State {
         let lease = task.and_then(|task| match task.phase {
             Phase::Leased { token } => self.leases.get(&token).map(|lease| {
                 let lease = &lease.value;
-                (token, lease.phase, lease.verdict.as_ref().map(|verdict| verdict.kind), lease.master)
+                (token, lease.phase, lease.verdict.as_ref().map(|verdict| verdict.kind), lease.master, lease.ttl_ms)
             }),
             _ => None,
         });

@@ -10,6 +10,9 @@ pub const FORMER_LEASE_MS: u64 = 300_000;
 /// a switch ends no job.
 pub const LEASE_MS: u64 = 15 * 60_000;
 
+/// A lease without expiry, from level 3 on. As a plain 100 years it needs no special case in agents and shims.
+pub const UNLIMITED_LEASE_MS: u64 = 36_525 * 24 * 3_600_000;
+
 /// The operators' policy: the planner's order, and what is protected from preemption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Planning {

@@ -68,7 +68,7 @@ struct Set {
     #[arg(long, allow_negative_numbers = true, value_name = "N")]
     max_priority: Option<String>,
     /// Lease of jobs that name none: so long they outlive a control plane that is away, and so much later they start anew when their
-    /// machine is gone without a word; from 2m on
+    /// machine is gone without a word; 2m to 24h, or unlimited
     #[arg(long, value_name = "TIME")]
     lease: Option<String>,
     /// A collector of OpenTelemetry that gets the trace of each job that ends, such as http://collector:4318; "" for none
@@ -85,6 +85,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 (request.default_priority_class.is_some(), "--default-priority-class", 2),
                 (request.max_priority.is_some(), "--max-priority", 2),
                 (request.lease_ms.is_some(), "--lease", 2),
+                (request.lease_ms == Some(proto::lease::UNLIMITED_MS), "--lease unlimited", 3),
                 (request.trace_collector.is_some(), "--trace-collector", 2),
             ];
             runtime()?.block_on(async {
@@ -124,7 +125,7 @@ fn request(set: Set) -> Result<v1::SetPolicyRequest, Failure> {
         turn_wait_ms: unless_never("--turn-wait", set.turn_wait.as_deref())?,
         default_priority_class: set.default_priority_class,
         max_priority: max_priority.transpose()?,
-        lease_ms: timed("--lease", set.lease.as_deref())?,
+        lease_ms: set.lease.as_deref().map(|text| crate::values::lease_ms("--lease", text)).transpose()?,
         trace_collector: set.trace_collector.map(|url| if url == "none" { String::new() } else { url }),
     };
     if request == v1::SetPolicyRequest::default() {

@@ -129,7 +129,7 @@ pub struct JobArgs {
     /// Longest run time of one attempt, such as 90s, 30m, 2h or 1-12:00:00 (days before the dash) [default: none]
     #[arg(long, short = 't', default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     time_limit: String,
-    /// How long an attempt outlives its agent's contact to the cluster, at least 10s [default: the site's: ares policy show]
+    /// How long an attempt outlives its agent's contact to the cluster: 10s to 24h, or unlimited [default: the site's: ares policy show]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TIME", help_heading = TIME)]
     lease_ttl: String,
     /// From SIGTERM to SIGKILL, to save work in; at most a quarter of the lease [default: 30s, or that quarter if it is less]
@@ -293,7 +293,8 @@ impl JobArgs {
         self.check_types()?;
         self.check_command()?;
         self.check_numbers()?;
-        let lease_ttl_ms = optional_ms("--lease-ttl", &self.lease_ttl)?;
+        let lease_ttl_ms =
+            if self.lease_ttl.is_empty() { 0 } else { crate::values::lease_ms("--lease-ttl", &self.lease_ttl)? };
         let kill_grace_ms = self.kill_grace_ms(lease_ttl_ms)?;
         let (name, known_as) = self.names();
         Ok(v1::JobSpec {

@@ -88,6 +88,15 @@ pub fn of_slurm(text: &str) -> Option<String> {
     })
 }
 
+/// The length of a lease, which may be `unlimited`.
+pub fn lease_ms(option: &str, text: &str) -> Result<u64, Failure> {
+    if text.eq_ignore_ascii_case(proto::lease::UNLIMITED) {
+        Ok(proto::lease::UNLIMITED_MS)
+    } else {
+        duration_ms(option, text)
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -454,14 +454,15 @@ impl Core {
         }
     }
 
-    /// Restores the lease times of a running attempt whose records were lost: without them no heartbeat would extend
-    /// its lease.
+    /// Takes in a lease that was extended, or whose records were lost: without a TTL no heartbeat would renew it.
     fn learn(&mut self, lease: &v1::DesiredLease) {
-        let Some(part) = self.parts.get_mut(&lease.token).filter(|part| part.ttl_ms == 0) else { return };
+        let Some(part) = self.parts.get_mut(&lease.token).filter(|part| part.ttl_ms < lease.ttl_ms) else { return };
         part.ttl_ms = lease.ttl_ms;
         part.grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
         if let Some(deadline) = self.keeper.deadline(lease.token) {
             self.keeper.adopt(lease.token, lease.ttl_ms, deadline);
+            // The replicas may be about to stop.
+            self.beat_first = true;
         }
     }
 

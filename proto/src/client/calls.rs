@@ -102,6 +102,7 @@ calls! {
     Leader unary transfer_leader(v1::ReplicaRequest) -> v1::ReplicaReply = ClusterTransferLeader;
     Leader unary level(v1::LevelRequest) -> v1::LevelReply = ClusterLevel;
     Leader unary confirm_dead(v1::ConfirmDeadRequest) -> v1::ConfirmDeadReply = ClusterConfirmDead;
+    Leader unary extend_leases(v1::ExtendLeasesRequest) -> v1::ExtendLeasesReply = ClusterExtendLeases;
     Leader unary set_node_admin(v1::SetNodeAdminRequest) -> v1::SetNodeAdminReply = ClusterSetNodeAdmin;
     Leader unary set_gpu_admin(v1::SetGpuAdminRequest) -> v1::SetGpuAdminReply = ClusterSetGpuAdmin;
     Leader unary set_tenant(v1::SetTenantRequest) -> v1::SetTenantReply = TenantsSetTenant;

@@ -43,6 +43,9 @@ pub fn time(unix_ms: i64) -> String {
 /// `7d12h`, `90m`: a duration in the form that options accept.
 pub fn spelled(ms: u64) -> String {
     const UNITS: [(u64, &str); 5] = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s"), (1, "ms")];
+    if ms == crate::lease::UNLIMITED_MS {
+        return crate::lease::UNLIMITED.to_owned();
+    }
     let mut left = ms;
     let part = |(unit, name): (u64, &str)| {
         let count = left / unit;

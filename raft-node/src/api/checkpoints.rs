@@ -9,11 +9,8 @@ use statemachine::{Command, MachineKey, State, Token};
 use tonic::{Request, Status};
 
 use super::{Api, requests, status};
-use crate::machines::CallingMachine;
+use crate::machines::{CallingMachine, has_old_agent};
 use crate::people::{By, Person};
-
-/// These agents relay no checkpoints, and their jobs may have no credential.
-const AGENTS_WITHOUT_RELAY: [&str; 2] = ["0.1.0", "0.2.0"];
 
 impl Api {
     pub(super) async fn checkpoint(&self, request: Request<v1::RecordCheckpointRequest>) -> Result<(), Status> {
@@ -63,8 +60,9 @@ impl Caller {
             // A node has no key until its first registration after the cluster became secure.
             return [self.machine, MachineKey::NONE].contains(&node.key);
         }
+        // An old agent relays no checkpoints, and its jobs may have no credential.
         // On a replica's machine a job shows its account, which --run-as may have chosen.
         let may_be_job = self.person.as_ref().is_none_or(|person| matches!(person.by, By::Account | By::Login(..)));
-        may_be_job && AGENTS_WITHOUT_RELAY.contains(&node.version.as_str())
+        may_be_job && has_old_agent(node)
     }
 }

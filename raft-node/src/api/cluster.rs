@@ -189,6 +189,13 @@ impl v1::cluster_server::Cluster for Api {
         Ok(Response::new(v1::ListUnheardReply { node_ids, kept: context.planned().map(|memory| kept::told(&memory)) }))
     }
 
+    async fn extend_leases(
+        &self,
+        request: Request<v1::ExtendLeasesRequest>,
+    ) -> Result<Response<v1::ExtendLeasesReply>, Status> {
+        self.extend_all_leases(Author::of(&request), request.get_ref().ttl_ms).await.map(Response::new)
+    }
+
     async fn confirm_dead(
         &self,
         request: Request<v1::ConfirmDeadRequest>,
@@ -331,9 +338,16 @@ impl Api {
         let (context, state) = (self.context()?, self.replica.state());
         let (Some(alloc), Some(known)) = (state.allocs.get(&node), state.nodes.get(&node)) else { return Ok(false) };
         let named = |held: &Token| token.is_none_or(|token| token == *held);
-        let tokens: Vec<Token> = alloc.leases.iter().copied().filter(named).collect();
+
         let is_away = known.value.admin.is_shut_out() || context.unheard(&state).contains(&node);
-        if tokens.is_empty() || !is_away {
+        // The agent registered without this part, so only silence would end it, and an unlimited lease never.
+        let is_unlisted = |held: &Token| {
+            let mut parts = state.leases.get(held).into_iter().flat_map(|lease| &lease.value.parts);
+            parts.any(|part| part.node == node && part.epoch != known.value.epoch)
+        };
+        let tokens: Vec<Token> =
+            alloc.leases.iter().copied().filter(|it| named(it) && (is_away || is_unlisted(it))).collect();
+        if tokens.is_empty() {
             return Ok(false);
         }
         let silent = Command::NodeSilent { node, epoch: known.value.epoch, tokens };

@@ -18,6 +18,7 @@ mod invitations;
 mod jobs;
 mod kept;
 mod keyspace;
+mod leases;
 mod locks;
 mod metrics;
 mod needs;

@@ -38,6 +38,9 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     check_environment("body.env", &body.env, &mut fields);
     let shape = job.shape.unwrap_or_default();
     let ttl_ms = if level < 2 { or_default(job.lease_ttl_ms, FORMER_LEASE_MS) } else { job.lease_ttl_ms };
+    if ttl_ms == proto::lease::UNLIMITED_MS && level < 3 {
+        fields.refuse("lease_ttl_ms", "unlimited needs feature level 3: see ares cluster level");
+    }
     let kill_grace_ms = kill_grace(job.kill_grace_ms, ttl_ms, &mut fields);
     let terms = Terms {
         begin_wall_ms: job.begin_unix_ms,

@@ -54,7 +54,7 @@ pub fn of_rpc(rpc: Rpc) -> Access {
         | ClusterSetGpuAdmin | TenantsSetTenant | TenantsRemoveTenant | TenantsSetPriority | TenantsRemovePriority
         | TenantsSetPolicy | TenantsSetLicense | TenantsSetPartition | ReservationsCreateReservation
         | ReservationsDeleteReservation | AuditMarkState | AuditVerifyState
-        | AuditListRecords => Access::AtLeast(Operator),
+        | ClusterExtendLeases | AuditListRecords => Access::AtLeast(Operator),
 
         // Below that, only a local account manages its own tokens.
         PeopleCreateToken | PeopleRevokeToken

@@ -14,6 +14,7 @@ mod clock;
 mod compact;
 mod confirm_dead;
 mod dependents;
+mod extend_leases;
 mod federate;
 mod gpu_admin;
 mod gpu_health;
@@ -58,6 +59,7 @@ pub use checkpoint::{RELAY_ACTOR, check_checkpoint_path};
 pub use gpu_health::RELEASED;
 pub use names::GANG_NODES;
 pub use node_remove::REMOVED;
+pub use node_silent::FENCING_ACTOR;
 use planted::{Bug, planted};
 pub use register::{NODE_NAME_BYTES, NUMA_DOMAINS, are_labels};
 pub use submit::{GPU_TYPES, MAX_SIGNAL, RANKS_PER_NODE, RETRIES};
@@ -237,6 +239,7 @@ impl State {
             Command::SetPartition { name, partition } => partition::set(self, &name, partition.as_ref()),
             Command::Traced { rev } => traced::apply(self, rev),
             Command::History(history) => reconcile::apply(self, ctx, &history),
+            Command::ExtendLeases { tokens, ttl_ms } => extend_leases::apply(self, ctx, &tokens, ttl_ms),
             Command::Federate(change) => federate::apply(self, ctx, &change),
         }
     }

@@ -15,6 +15,9 @@ use crate::lease::Ruling;
 use crate::record::*;
 use crate::state::State;
 
+/// The actor of commands that follow from the site's fence program.
+pub const FENCING_ACTOR: &str = "node fencing";
+
 pub(super) fn apply(
     state: &mut State,
     ctx: &mut Ctx<'_>,
@@ -54,6 +57,7 @@ fn lose(state: &mut State, ctx: &mut Ctx<'_>, token: Token, node: NodeId, stuck:
     if !exited {
         let name = state.node_name(node);
         let text = match ctx.actor {
+            FENCING_ACTOR if state.meta.level >= 3 => format!("{name} stopped responding and was fenced"),
             "operator" if state.meta.level >= 2 => format!("an operator said that nothing runs on {name} any more"),
             _ => format!("{name} was silent for longer than the lease"),
         };

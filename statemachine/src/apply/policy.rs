@@ -5,7 +5,7 @@
 use super::tenant;
 use crate::command::{Code, Rejection, Reply, SetPolicy};
 use crate::ctx::DONE;
-use crate::settings::Planning;
+use crate::settings::{Planning, UNLIMITED_LEASE_MS};
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::State;
 
@@ -49,7 +49,7 @@ pub(super) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
     {
         return Err(tenant::unknown_priority(class));
     }
-    let wrong = planning.wrong();
+    let wrong = planning.wrong(state.meta.level);
     if !wrong.is_empty() {
         return Err(Rejection::new(Code::InvalidSpec, wrong.join("; ")));
     }
@@ -63,7 +63,7 @@ pub(super) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
 
 impl Planning {
     /// What is out of bounds, with the bounds.
-    pub(crate) fn wrong(&self) -> Vec<String> {
+    pub(crate) fn wrong(&self, level: u16) -> Vec<String> {
         let mut wrong = Vec::new();
         if self.trace_collector.len() > URL_BYTES {
             wrong.push(format!(
@@ -96,7 +96,8 @@ impl Planning {
             let (least, most) = (TURN_RUN_MS.start(), TURN_RUN_MS.end());
             wrong.push(format!("turn_run_ms is {}, must be {least} to {most}", self.turn_run_ms));
         }
-        if self.lease_ms != 0 && !LEASE_MS.contains(&self.lease_ms) {
+        let is_unlimited = self.lease_ms == UNLIMITED_LEASE_MS && level >= 3;
+        if self.lease_ms != 0 && !is_unlimited && !LEASE_MS.contains(&self.lease_ms) {
             let (least, most) = (LEASE_MS.start(), LEASE_MS.end());
             wrong.push(format!("lease_ms is {}, must be {least} to {most}", self.lease_ms));
         }

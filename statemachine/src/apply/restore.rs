@@ -25,6 +25,7 @@ use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, DONE};
 use crate::id::*;
 use crate::record::*;
+use crate::settings::UNLIMITED_LEASE_MS;
 use crate::state::State;
 
 /// How far the counters jump: more than a cluster submits or changes between a backup and its restore. At the highest
@@ -179,10 +180,11 @@ pub(crate) fn lease_span_ms(ttl_ms: u64) -> u64 {
 }
 
 impl State {
-    /// Cluster time in ms until the job's hold `restore` ends; `None` without such a hold.
+    /// Cluster time in ms until the job's hold `restore` ends; `None` without such a hold, or if only a release ends it.
     pub fn restore_hold_ms(&self, job: &Job) -> Option<u64> {
         let end_ms = self.meta.restored_ms.unwrap_or(0).saturating_add(span_ms(job));
-        job.holds.restore.then(|| end_ms.saturating_sub(self.meta.clock_ms))
+        (job.holds.restore && job.spec.lease_ttl_ms != UNLIMITED_LEASE_MS)
+            .then(|| end_ms.saturating_sub(self.meta.clock_ms))
     }
 
     /// Number of the cluster's generation: 0 until its first restore from a backup.

@@ -268,11 +268,11 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
         wrong.push(machines);
     }
     let (least, most) = (settings.lease_ttl_min_ms, settings.lease_ttl_max_ms);
-    if !(least..=most).contains(&lease_ttl_ms) {
+    if !state.meta.allows_lease(lease_ttl_ms) {
         wrong.push(format!("lease_ttl_ms is {lease_ttl_ms}, must be {least} to {most}"));
     }
-    if spec.kill_grace_ms > lease_ttl_ms / 4 {
-        let limit = lease_ttl_ms / 4;
+    let limit = state.meta.finite_lease_ms(lease_ttl_ms) / 4;
+    if spec.kill_grace_ms > limit {
         wrong.push(format!("kill_grace_ms is {}, the limit is {limit}, a quarter of the lease", spec.kill_grace_ms));
     }
     let signal = spec.checkpoint_signal();

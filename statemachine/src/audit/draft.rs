@@ -127,6 +127,7 @@ impl Draft {
             | Command::NodeAdmin { .. }
             | Command::Preempt(_)
             | Command::Checkpoint { .. }
+            | Command::ExtendLeases { .. }
             | Command::History(_)
             | Command::Txn(_)
             | Command::Traced { .. }

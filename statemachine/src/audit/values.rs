@@ -117,7 +117,10 @@ fn policy(planning: &Planning) -> Values {
         ("turn-wait", span(*turn_wait_ms)),
         ("default-priority-class", text(default_class)),
         ("max-priority", or_none(*max_priority)),
-        ("lease", span(*lease_ms)),
+        (
+            "lease",
+            if *lease_ms == crate::settings::UNLIMITED_LEASE_MS { "unlimited".to_owned() } else { span(*lease_ms) },
+        ),
         ("trace-collector", text(trace_collector)),
     ]
 }

@@ -44,13 +44,13 @@ impl State {
             upto: self.meta.token,
             partners: self.partners.iter().map(|(name, _)| name).chain(unknown).cloned().collect(),
             is_asking,
-            lease_ms: if is_asking { own.asking_lease_ms } else { 0 },
+            lease_ms: if is_asking { self.meta.finite_lease_ms(own.asking_lease_ms) } else { 0 },
             ..Ledger::default()
         };
         let mut bytes = 0;
         for (id, job, loan) in self.loans_to(partner.cluster) {
             let wish = self.wish(job, loan);
-            ledger.lease_ms = ledger.lease_ms.max(job.spec.lease_ttl_ms);
+            ledger.lease_ms = ledger.lease_ms.max(self.meta.finite_lease_ms(job.spec.lease_ttl_ms));
             ledger.loans.push(Open { loan: loan.id, to_life: loan.to_life, wish, seen: loan.seen });
             let is_due = loan.seen.is_none() && wish == Wish::Keep && loan.id > own.life;
             if is_due && ledger.offers.len() < OFFERS && bytes <= OFFER_BYTES {
@@ -102,6 +102,7 @@ impl State {
         (machines.without, machines.account, machines.things) = Default::default();
         machines.devices.extend(spec.licenses().cloned().unwrap_or_default());
         spec.shape.machines = (!machines.is_empty()).then_some(machines);
+        spec.lease_ttl_ms = self.meta.finite_lease_ms(spec.lease_ttl_ms);
         if let Some(bound_ms) = spec.abroad().map(|abroad| abroad.return_after_ms).filter(|ms| *ms > 0) {
             spec.lease_ttl_ms = spec.lease_ttl_ms.min(bound_ms / 2);
             spec.kill_grace_ms = spec.kill_grace_ms.min(spec.lease_ttl_ms / 4);

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{Federation, Invitation, License, Partition, Reconciliation};
 use crate::encoding::grown::Grown;
 use crate::id::*;
-use crate::settings::{FORMER_LEASE_MS, LEASE_MS, Settings};
+use crate::settings::{FORMER_LEASE_MS, LEASE_MS, Settings, UNLIMITED_LEASE_MS};
 
 /// Position in the replicated log. The leader's id is part of it, as several leaders may share a term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -86,6 +86,16 @@ pub struct Meta {
 }
 
 impl Meta {
+    pub fn allows_lease(&self, ttl_ms: u64) -> bool {
+        let is_unlimited = ttl_ms == UNLIMITED_LEASE_MS && self.level >= 3;
+        is_unlimited || (self.settings.lease_ttl_min_ms..=self.settings.lease_ttl_max_ms).contains(&ttl_ms)
+    }
+
+    /// The lease as partners get it, and as it limits the kill grace.
+    pub(crate) fn finite_lease_ms(&self, ttl_ms: u64) -> u64 {
+        if ttl_ms == UNLIMITED_LEASE_MS { self.settings.lease_ttl_max_ms } else { ttl_ms }
+    }
+
     /// Default lease of jobs, in ms.
     pub fn lease_ms(&self) -> u64 {
         match self.settings.planning.lease_ms {

@@ -1,5 +1,6 @@
 //! `ares cluster`: the Raft group.
 
+mod leases;
 mod majority;
 mod new_group;
 mod renew;
@@ -84,6 +85,12 @@ enum Verb {
     },
     /// Give a secure cluster another CA and join token, and refuse the old ones. Typed again after a break, it goes on
     Rotate(renew::Args),
+    /// Before maintenance of the replicas: let the running jobs survive a longer outage
+    ExtendLeases {
+        /// Their lease until they end: up to 24h, or unlimited
+        #[arg(value_name = "TIME")]
+        time: String,
+    },
     /// Hand leadership over, to a replica or to any that is up to date
     Transfer {
         /// Its id or one of its addresses, as ares cluster members shows them
@@ -100,6 +107,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::Recover(args) => return survivor::run(args, &global),
         Verb::Secure { args, finish } => return renew::secure(args, finish, &global),
         Verb::Rotate(args) => return renew::rotate(args, &global),
+        Verb::ExtendLeases { time } => return leases::extend(&time, &global),
         Verb::Members => {
             let client = client(&global)?;
             runtime()?.block_on(leader_status(&client))?.members

@@ -60,6 +60,7 @@ pub(super) fn name(command: &Command) -> &'static str {
         Command::Traced { .. } => "traced",
         Command::Federate(_) => "federate",
         Command::History(_) => "history",
+        Command::ExtendLeases { .. } => "extend_leases",
     }
 }
 
@@ -277,6 +278,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::HoldTasks { array: JobId(300), ranges: vec![(0, 9), (300, u32::MAX)], held: true },
         Command::Federate(Box::new(Federate::Leave { name: "berlin".into() })),
         Command::History(History { node: NodeId(4), epoch: 300, parts: vec![past_part()], is_last: true }),
+        Command::ExtendLeases { tokens: vec![Token(7), Token(300)], ttl_ms: 70_000 },
     ]
 }
 
