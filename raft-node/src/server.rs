@@ -90,7 +90,7 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     tasks.spawn(follow_members(options.dir.clone(), replica.clone(), token.clone()));
     tasks.spawn(small_files::keep(options.dir.clone()));
     tasks.spawn(people::name_missing_founder(replica.clone()));
-    let board = Board::with_mailer(options.mail_program.clone().map(leader::mail::Mailer::new));
+    let board = Board::new(options.mail_program.clone().map(leader::mail::Mailer::new), options.fencing.clone());
     let leader = tokio::spawn(leader::run(replica.clone(), board.clone()));
     let api = Api::new(replica.clone(), board, token.clone());
     tasks.spawn(api.touch.clone().keep(replica.clone()));

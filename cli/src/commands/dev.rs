@@ -202,6 +202,7 @@ impl Dev {
             insecure: false,
             snapshot_entries: None,
             mail_program: None,
+            fencing: None,
             accept_copy: false,
             secure: false,
             ca: None,

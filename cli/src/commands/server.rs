@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use gpu_agent::shim::{cpu_time, descriptors, file_size};
 use proto::Secret;
 use raft_node::does_not_last;
+use raft_node::leader::fencing::Fencing;
 use raft_node::server::{self, Ended, Mode, Options};
 
 use crate::connect::{address, can_listen, daemons_ca, to_listen};
@@ -59,18 +60,36 @@ pub struct Args {
     /// to each replica [default: none]
     #[arg(long, value_name = "PROGRAM")]
     mail_program: Option<PathBuf>,
+    /// Powers off a silent node, so that its jobs restart elsewhere at once. Called as PROGRAM NODE, it must exit with 0 only when the
+    /// node is off; give it to each replica [default: none]
+    #[arg(long, value_name = "PROGRAM")]
+    fence_program: Option<PathBuf>,
+    /// Silence after which a node with jobs is fenced, at least 10s [default: 45s]
+    #[arg(long, value_name = "TIME", requires = "fence_program")]
+    fence_after: Option<String>,
     /// Make a snapshot after so many entries of log: lets tests purge a short log
     #[arg(long, hide = true, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     snapshot_entries: Option<u64>,
 }
 
 impl Args {
+    fn fencing(&self) -> Result<Option<Fencing>, Failure> {
+        let Some(program) = &self.fence_program else { return Ok(None) };
+        if !program.is_file() || rustix::fs::access(program, rustix::fs::Access::EXEC_OK).is_err() {
+            return Err(Failure::usage(format!("--fence-program {program:?} is not an executable file")));
+        }
+        match crate::values::duration_ms("--fence-after", self.fence_after.as_deref().unwrap_or("45s"))? {
+            ..10_000 => Err(Failure::usage("--fence-after must be at least 10s")),
+            after_ms => Ok(Some(Fencing { program: std::path::absolute(program)?, after_ms })),
+        }
+    }
+
     /// All mistakes that show without a start, each with the name of its option.
     pub fn mistakes(&self) -> Vec<Failure> {
         let places = [("--listen", &self.listen), ("--peer-listen", &self.peer_listen)];
         let places = places.into_iter().filter_map(|(option, place)| can_listen(option, place.as_deref()?).err());
         let others = self.join.iter().filter_map(|server| address(server).err());
-        places.chain(others.map(|failure| failure.about("--join"))).collect()
+        places.chain(others.map(|failure| failure.about("--join"))).chain(self.fencing().err()).collect()
     }
 }
 
@@ -85,6 +104,10 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let mut again: Vec<OsString> = vec!["server".into(), "--dir".into(), dir.clone().into()];
     if let Some(file) = &args.config {
         again.extend(["--config".into(), file.clone().into()]);
+    }
+    let fencing = args.fencing()?;
+    if let Some(Fencing { program, after_ms }) = &fencing {
+        again.extend(["--fence-program".into(), program.into(), format!("--fence-after={after_ms}ms").into()]);
     }
     if let Some(program) = &args.mail_program {
         again.extend(["--mail-program".into(), program.clone().into()]);
@@ -112,6 +135,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         snapshot_entries: args.snapshot_entries,
         accept_copy: args.accept_copy,
         mail_program: args.mail_program,
+        fencing,
     };
     // The replica's files hold the jobs' environments and the cluster's secret.
     rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);

@@ -8,6 +8,7 @@ pub mod cycles;
 pub mod desired;
 pub mod duties;
 mod elsewhere;
+pub mod fencing;
 mod hearing;
 pub mod keeper;
 mod links;
@@ -20,6 +21,7 @@ mod planner;
 mod remarks;
 pub mod replan;
 pub mod rivals;
+mod site_program;
 pub mod times;
 pub mod traces;
 mod troubles;
@@ -180,11 +182,12 @@ pub struct Board {
     pub plans: Arc<Times>,
     /// `None`: this replica has no mail program.
     pub mailer: Option<mail::Mailer>,
+    fencing: Option<fencing::Fencing>,
 }
 
 impl Board {
-    pub fn with_mailer(mailer: Option<mail::Mailer>) -> Self {
-        Self { mailer, ..Self::default() }
+    pub fn new(mailer: Option<mail::Mailer>, fencing: Option<fencing::Fencing>) -> Self {
+        Self { mailer, fencing, ..Self::default() }
     }
 
     pub fn context(&self) -> Option<Arc<LeaderContext>> {
@@ -244,6 +247,9 @@ async fn serve(
     let mut loops = JoinSet::new();
     if let Some(mailer) = &board.mailer {
         loops.spawn(mail::run(context.clone(), mailer.clone(), replica.look(|state| state.meta.rev)));
+    }
+    if let Some(fencing) = board.fencing.clone() {
+        loops.spawn(fencing::run(context.clone(), fencing));
     }
     board.put(Some(context.clone()));
     loops.spawn(beats::run(context.clone()));

@@ -32,6 +32,8 @@ pub struct Options {
     pub accept_copy: bool,
     /// Sends the mail of jobs while this replica leads.
     pub mail_program: Option<PathBuf>,
+    /// Fences silent nodes while this replica leads.
+    pub fencing: Option<crate::leader::fencing::Fencing>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,18 +1,16 @@
 //! Runs the site's mail program: a few at a time, each with a time limit, and without a shell.
 
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process_group};
 use statemachine::mail::wrong_address;
-use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
 use super::letter::Letter;
+use crate::leader::site_program;
 
 /// Programs that run at a time.
 const AT_ONCE: usize = 4;
@@ -74,33 +72,7 @@ impl Inner {
         }
         let mut command = Command::new(&self.program);
         command.args(["-s", letter.subject.as_str(), letter.to.as_str()]);
-        // The replica's variables may hold the cluster's secrets.
-        let names = std::env::vars_os().map(|(name, _)| name);
-        for name in names.filter(|name| name.as_encoded_bytes().starts_with(b"ARES_") || name == "NOTIFY_SOCKET") {
-            command.env_remove(name);
-        }
-        // What it says of its troubles goes where the replica's log does.
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0).kill_on_drop(true);
-        let mut child = command.spawn().map_err(|error| error.to_string())?;
-        let (input, group) = (child.stdin.take(), child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
-        let ended = async {
-            if let Some(mut input) = input {
-                // A program need not read it.
-                let _ = input.write_all(letter.body.as_bytes()).await;
-            }
-            child.wait().await
-        };
-        match tokio::time::timeout(self.limit, ended).await {
-            Ok(Ok(status)) if status.success() => Ok(()),
-            Ok(Ok(status)) => Err(format!("the program ended with {status}")),
-            Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => {
-                // The program was not waited for, so the group's id is still its own.
-                let _ = group.map(|group| kill_process_group(group, Signal::KILL));
-                let _ = child.kill().await;
-                Err(format!("the program was killed after {} s", self.limit.as_secs()))
-            }
-        }
+        site_program::run(command, letter.body.as_bytes(), self.limit).await
     }
 }
 
