@@ -21,6 +21,7 @@ mod http;
 mod inside;
 mod interrupted;
 mod lacking;
+mod leases;
 mod mail;
 mod many;
 mod monitoring;

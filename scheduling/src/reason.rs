@@ -426,6 +426,9 @@ impl Reason {
             Reason::Held { holds, .. } if holds.partners => {
                 return "wait for the partners that ares clusters names; for one that is gone: ares clusters write-off";
             }
+            Reason::Held { holds, ends_in_ms: None } if holds.restore && !holds.orphan => {
+                return "its lease never expires: run ares release once every node that joined after the backup is back or off";
+            }
             Reason::Reconciling { .. } => {
                 return "start their agents; for a node that is dead, run ares node confirm-dead NODE";
             }

@@ -38,6 +38,8 @@ struct Cli {
 
 #[derive(Debug, clap::Subcommand)]
 enum Run {
+    /// Train a gang through node deaths, outages, preemptions and a restore
+    Training,
     /// Cut the power of all replicas under submission load, again and again (root; ext4 on loop devices)
     Powercut {
         #[arg(long, default_value_t = 50)]
@@ -194,6 +196,10 @@ fn main() -> ExitCode {
                 return ExitCode::FAILURE;
             }
         },
+        Run::Training => {
+            eprintln!("This run is a script: start it with jepsen-style-tests/run training");
+            return ExitCode::from(2);
+        }
         Run::Short { seed } => short(seed),
     };
     if runs.iter().all(Verdict::is_valid) { ExitCode::SUCCESS } else { ExitCode::FAILURE }

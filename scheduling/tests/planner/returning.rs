@@ -2,7 +2,8 @@
 
 use scheduling::reason::Reason;
 use scheduling::{Cache, Start, why};
-use statemachine::command::SetPolicy;
+use statemachine::command::{Command, PartReport, Report, ReportItem, SetPolicy};
+use statemachine::record::{Exit, ExitCause, RankExit};
 use statemachine::settings::OrderBy;
 use statemachine::{JobId, TaskKey, Token};
 
@@ -85,5 +86,24 @@ fn nothing_is_kept_for_a_job_that_failed_by_itself() {
     let token = run(&mut site)[0];
     let next = site.submit(gpus(8), 0, &[]);
     site.fail(token);
+    assert_eq!(starting(&site), [next]);
+}
+
+#[test]
+fn a_failed_gang_frees_its_reachable_nodes_while_one_is_silent() {
+    let mut site = site(2);
+    site.submit_limited("default", on_nodes(2).gpus(8), 0, &[], HOUR);
+    let token = run(&mut site)[0];
+    let next = site.submit(gpus(8), 0, &[]);
+    let parts = site.state.leases.get(&token).unwrap().value.parts.clone();
+    site.unheard.insert(parts[1].node);
+    let exits = vec![RankExit { rank: 0, exit: Exit { code: 1, signal: 0 }, cause: ExitCause::Own, ended_ms: 0 }];
+    let item = ReportItem {
+        token,
+        what: PartReport::Exited { exits, released: true },
+        began_ms: 0,
+        consumed: Default::default(),
+    };
+    site.command(Command::Report(Report { node: parts[0].node, epoch: parts[0].epoch, items: vec![item] }));
     assert_eq!(starting(&site), [next]);
 }
