@@ -316,6 +316,7 @@ impl Part {
             let Rank::Ended(Outcome::Exited { used, .. }) = state else { continue };
             sum.peak_mem_mib = sum.peak_mem_mib.max(used.peak_mib);
             sum.cpu_ms = sum.cpu_ms.saturating_add(used.cpu_ms);
+            sum.run_ms = sum.run_ms.max(used.run_ms);
             sum.starved_rank = sum.starved_rank.or(used.out_of_memory.then_some(rank));
             sum.oom_killed_rank = sum.oom_killed_rank.or(used.oom_killed.then_some(rank));
         }
