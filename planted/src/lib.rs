@@ -75,6 +75,8 @@ bugs! {
     LockAfterSession "lock_after_session";
     /// The loss of a node uses up one of the job's retries.
     LostBurnsRetry "lost_burns_retry";
+    /// The first bad exit decides an attempt for good, even if the loss of a peer's node caused it.
+    FirstExitDecides "first_exit_decides";
     /// A heartbeat is acknowledged after the end of its lease has been proposed.
     AckAfterEnd "ack_after_end";
     /// The log is not synced before an append is answered.

@@ -100,11 +100,16 @@ impl<'a> Cuts<'a> {
             return sizes;
         }
         *steps += if is_cut_by_machine(spec) { state.nodes.len() as u64 } else { fleet.looks(&spec.shape) };
-        let cuts = cutting.cuts(state, fleet, spec);
-        let (sizes, next) = &**self.shelf.0.get_or_init(|| Box::new((cuts, Shelf::default())));
-        self.shelf = next;
+        let sizes = self.store(cutting.cuts(state, fleet, spec));
         self.known.insert(key, sizes);
         sizes
+    }
+
+    /// Keeps shapes until the cycle ends.
+    pub(crate) fn store(&mut self, shapes: Arc<[Shape]>) -> &'a [Shape] {
+        let (shapes, next) = &**self.shelf.0.get_or_init(|| Box::new((shapes, Shelf::default())));
+        self.shelf = next;
+        shapes
     }
 
     /// Rewrites the reason for a cut shape in terms of what the job asked for.

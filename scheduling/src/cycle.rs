@@ -10,6 +10,7 @@ use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 use crate::allowance::Allowances;
 use crate::cache::Cache;
 use crate::cuts::{Cuts, Shelf};
+use crate::exclusion::Narrowed;
 use crate::licenses::Licenses;
 use crate::line::Memory;
 use crate::machines::Machines;
@@ -78,6 +79,7 @@ const MOST_TRIES: u32 = 8;
 pub(crate) struct Cycle<'a> {
     pub machines: Machines<'a>,
     pub cuts: Cuts<'a>,
+    pub narrowed: Narrowed<'a>,
     pub cache: &'a mut Cache,
     /// By reservation, shape and bar.
     pub seats: BTreeMap<(Inside, &'a Shape, u64), Seats<'a>>,
@@ -207,6 +209,7 @@ impl<'a> Cycle<'a> {
         Cycle {
             machines: Machines::new(state, cache.held.clone(), unheard),
             cuts: Cuts::on(shelf),
+            narrowed: Narrowed::new(),
             cache,
             seats: BTreeMap::new(),
             failed: BTreeMap::new(),

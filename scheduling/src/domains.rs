@@ -25,9 +25,13 @@ pub(crate) struct Seat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Offer {
     pub splits_devices: bool,
+    /// A large job on a machine on probation.
+    pub is_risky: bool,
     pub devices_free: u32,
     pub gpus_free: u32,
     pub gbps: Reverse<u32>,
+    /// Of machines that fit a small job equally well, those on probation come first.
+    pub is_reliable: bool,
     pub cores_free: u32,
 }
 

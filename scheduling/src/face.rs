@@ -3,7 +3,7 @@
 use statemachine::fit::{MAX_GPUS, Total, cores_of};
 use statemachine::record::{Alloc, Counts, GpuHealth, Node};
 use statemachine::spec::Shape;
-use statemachine::{ClassId, GpuTypeId, NodeId};
+use statemachine::{ClassId, GpuTypeId, NodeId, State};
 
 use crate::links::Mask;
 
@@ -14,6 +14,8 @@ pub(crate) struct Face {
     pub service: Service,
     /// The machine holds as many leases as it may.
     pub is_full: bool,
+    /// It has returned from a fault recently.
+    pub is_on_probation: bool,
     pub cores_free: u32,
     pub mem_free_mib: u64,
     /// By GPU type, in the order of the slots.
@@ -63,7 +65,14 @@ impl Kind {
 }
 
 impl Face {
-    pub fn of(node: &Node, alloc: &Alloc, service: Service, is_full: bool, alone: Option<Alone>) -> Self {
+    pub fn of(
+        state: &State,
+        node: &Node,
+        alloc: &Alloc,
+        service: Service,
+        is_full: bool,
+        alone: Option<Alone>,
+    ) -> Self {
         let mut kinds: Vec<Kind> = Vec::new();
         for (slot, gpu) in node.gpus.iter().take(MAX_GPUS).enumerate() {
             let at = kinds.iter().position(|kind| kind.gpu_type == gpu.gpu_type).unwrap_or_else(|| {
@@ -84,6 +93,7 @@ impl Face {
             class: node.class,
             service,
             is_full,
+            is_on_probation: node.is_on_probation(state.meta.clock_ms),
             cores_free: cores_of(&alloc.cores_free),
             mem_free_mib: alloc.mem_free_mib,
             kinds,
@@ -94,8 +104,8 @@ impl Face {
     }
 
     /// The face of a machine in service with this much free.
-    pub fn of_free(node: &Node, alloc: &Alloc) -> Self {
-        Self::of(node, alloc, Service::In, false, None)
+    pub fn of_free(state: &State, node: &Node, alloc: &Alloc) -> Self {
+        Self::of(state, node, alloc, Service::In, false, None)
     }
 
     /// In service, with no job and no sick GPU.

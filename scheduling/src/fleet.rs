@@ -97,6 +97,9 @@ pub(crate) struct Fleet {
     claimed: BTreeSet<NodeId>,
     unheard: BTreeSet<NodeId>,
     leases_per_node: u32,
+    clock_ms: u64,
+    /// The machines by the end of their probation, at which their faces change.
+    probation_ends: BTreeSet<(u64, NodeId)>,
     groups: Vec<Group>,
     /// Numbers of groups that had no machine when the plan began, for reuse.
     spare: Vec<usize>,
@@ -142,6 +145,11 @@ impl Fleet {
                 before.iter().for_each(|row| marked.leave(*id, &row.value));
                 now.iter().for_each(|node| marked.enter(*id, node));
             }
+            if let Some(row) = &before {
+                self.probation_ends.remove(&(row.value.probation.until_ms, *id));
+            }
+            self.probation_ends
+                .extend(now.map(|node| (node.probation.until_ms, *id)).filter(|(end_ms, _)| *end_ms > 0));
             self.put(*id, None);
             self.racks.enter(*id, now.and_then(|node| node.domain(Level::Rack)));
         }
@@ -160,6 +168,10 @@ impl Fleet {
             self.chosen.clear();
         }
         changed.extend(registered);
+        // The cache may also be used for an older state.
+        let (from_ms, to_ms) = (self.clock_ms.min(state.meta.clock_ms), self.clock_ms.max(state.meta.clock_ms));
+        changed.extend(self.probation_ends.range((from_ms, NodeId(0))..=(to_ms, NodeId(u32::MAX))).map(|(_, id)| *id));
+        self.clock_ms = state.meta.clock_ms;
         if self.leases_per_node != state.meta.settings.leases_per_node {
             changed.extend(state.nodes.iter().map(|(id, _)| *id));
         }
@@ -443,7 +455,7 @@ fn face_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &Node) -
     let nothing = Alloc::default();
     let alloc = state.allocs.get(&id).unwrap_or(&nothing);
     let is_full = !state.takes_lease(id, alloc.leases.len(), TaskKey::only(JobId(0)));
-    Face::of(node, alloc, service_of(node, unheard, id), is_full, None)
+    Face::of(state, node, alloc, service_of(node, unheard, id), is_full, None)
 }
 
 /// The face by what the plan has left there.
@@ -452,5 +464,5 @@ fn planned_face(machines: &Machines<'_>, id: NodeId) -> Option<Face> {
     let (parts, kept) = machines.changes_on(id);
     let alone = (kept > 0).then_some(Alone { node: id, parts, kept });
     let is_full = !machines.has_lease_left(id, TaskKey::only(JobId(0)));
-    Some(Face::of(node, alloc, service_of(node, machines.unheard, id), is_full, alone))
+    Some(Face::of(machines.state, node, alloc, service_of(node, machines.unheard, id), is_full, alone))
 }

@@ -22,6 +22,7 @@ mod domains;
 mod earlier;
 mod earliest;
 mod entitled;
+mod exclusion;
 pub mod explain;
 mod face;
 mod fleet;

@@ -217,7 +217,7 @@ impl<'a> Machines<'a> {
             return Some(face.clone());
         }
         let (node, alloc) = self.beside(id, bar)?;
-        let face = Arc::new(Face::of_free(node, &alloc));
+        let face = Arc::new(Face::of_free(self.state, node, &alloc));
         known.push((asked, face.clone()));
         Some(face)
     }

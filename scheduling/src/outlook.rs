@@ -333,8 +333,7 @@ impl<'a> Cycle<'a> {
             }
             let is_before = |rest: &mut Rest<'a>| is_wholly_before(state, (rest.task.job, rest.job), (task, job));
             for rest in rests.extract_if(.., is_before) {
-                let spec = &rest.job.spec;
-                let shape = self.shape_of(spec);
+                let shape = self.shape_of(rest.task.job, rest.job);
                 for _ in 0..rest.tasks.min(TASKS) {
                     _ = self.keep(rest.task, rest.job, shape, false);
                 }
@@ -348,7 +347,7 @@ impl<'a> Cycle<'a> {
                 continue;
             }
             if let Entry::Vacant(unknown) = starts.entry(task) {
-                let shape = self.shape_of(spec);
+                let shape = self.shape_of(task.job, job);
                 let Ok(start) = self.keep(task, job, shape, false) else {
                     hopeless.insert(kind);
                     continue;

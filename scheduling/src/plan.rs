@@ -144,8 +144,7 @@ impl<'a> Cycle<'a> {
         self.idling.take_if(|(first, _)| *first == task.job);
         let claimant = self.claimant(task, job)?;
         self.machines.look_for(spec);
-        let known = (state, &mut self.cache.cutting, &mut self.cache.fleet);
-        let sizes = self.cuts.sizes_of(known, spec, &mut self.steps);
+        let sizes = self.sizes_of(task.job, job);
         // The largest shape that fits starts. Without room the job waits for the smallest.
         let (shape, larger) = sizes.split_last()?;
         if let Some(reason) = windows::not_yet(state, spec) {
@@ -448,15 +447,13 @@ impl<'a> Cycle<'a> {
     }
 
     /// The shape in which the job waits: the smallest that it takes.
-    pub(crate) fn shape_of(&mut self, spec: &'a JobSpec) -> &'a Shape {
-        let known = (self.machines.state, &mut self.cache.cutting, &mut self.cache.fleet);
-        let sizes = self.cuts.sizes_of(known, spec, &mut self.steps);
-        sizes.last().unwrap_or(&spec.shape)
+    pub(crate) fn shape_of(&mut self, id: JobId, job: &'a Job) -> &'a Shape {
+        self.sizes_of(id, job).last().unwrap_or(&job.spec.shape)
     }
 
     /// Another start may be planned in the job's pool. What goes first by a guarantee takes no other tenant's start.
     fn may_plan_start(&mut self, job: &Job, shape: &Shape) -> bool {
-        let tries = self.pools.entry(pool_of(self.machines.inside(), shape)).or_default();
+        let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
         let is_beside = tries.owed.is_some_and(|first| first != job.tenant);
         let most = self.starts_per_pool.saturating_add(u32::from(is_beside));
         let made = tries.made;
@@ -475,7 +472,7 @@ impl<'a> Cycle<'a> {
     fn plan_start(&mut self, task: TaskKey, job: &Job, shape: &'a Shape) {
         let made = self.keep(task, job, shape, true);
         let state = self.machines.state;
-        let tries = self.pools.entry(pool_of(self.machines.inside(), shape)).or_default();
+        let tries = self.pools.entry(pool_of(self.machines.inside(), &job.spec.shape)).or_default();
         match made {
             Ok(start) => {
                 tries.made += 1;

@@ -84,7 +84,7 @@ impl Cycle<'_> {
         }
         for task in tasks {
             let Some((job, Some(_))) = waiting_task(state, task) else { continue };
-            let shape = self.shape_of(&job.spec);
+            let shape = self.shape_of(task.job, job);
             let first = First::staying(state, (task, job, shape), None, &BTreeMap::new());
             if let Some(first) = first.filter(|_| shape.gpus() > 1 && job.array().is_none()) {
                 self.keep_within(job.tenant, Kept::Returned, first);
@@ -98,7 +98,7 @@ impl Cycle<'_> {
             self.plan.has_returning = true;
             self.steps += nodes.len() as u64;
             self.machines.look_for(&job.spec);
-            let shape = self.shape_of(&job.spec);
+            let shape = self.shape_of(task.job, job);
             let (of_job, coming) = ((task.job, job, shape), self.promised.by_tenant());
             let first = First::returning(self.machines.state, of_job, (back_ms, &counts), coming);
             if let Some(first) = first.filter(|_| shape.gpus() > 1) {

@@ -387,10 +387,15 @@ fn offers(state: &State, choices: &mut Choices, face: &Face, shape: &Shape) -> O
     let cores_free = face.cores_free;
     let splits_devices = face.splits_devices(shape);
     let devices_free: u32 = face.devices_free.values().sum();
+    let gpus_present = || face.kinds.iter().map(|kind| kind.present.count_ones()).sum::<u32>();
+    let is_risky = face.is_on_probation && (shape.nodes > 1 || shape.gpus_per_node() > gpus_present() / 2);
+    let is_reliable = !face.is_on_probation;
+    let offer_of =
+        |gpus_free, gbps| Offer { splits_devices, is_risky, devices_free, gpus_free, gbps, is_reliable, cores_free };
     let Some(want) = want_of(shape) else {
         // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
         let gpus_free = face.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
-        return vec![(None, Offer { splits_devices, devices_free, gpus_free, gbps: Reverse(0), cores_free })];
+        return vec![(None, offer_of(gpus_free, Reverse(0)))];
     };
     let offer = |kind: &face::Kind| {
         let gpus_free = kind.usable.count_ones();
@@ -399,7 +404,7 @@ fn offers(state: &State, choices: &mut Choices, face: &Face, shape: &Shape) -> O
         }
         let choice = choices.choose(state, face.class, kind.usable, want).as_ref().ok()?;
         let gbps = Reverse(choice.mbps / 1_000);
-        Some((Some(kind.gpu_type), Offer { splits_devices, devices_free, gpus_free, gbps, cores_free }))
+        Some((Some(kind.gpu_type), offer_of(gpus_free, gbps)))
     };
     // In the order of the shape's types, else of the slots.
     match shape.gpu_types.is_empty() {
@@ -413,7 +418,7 @@ fn offers_on(state: &State, choices: &mut Choices, shape: &Shape, (node, alloc):
     if node.admin != NodeAdmin::Ready || !shape.allows(node) {
         return Vec::new();
     }
-    offers(state, choices, &Face::of_free(node, alloc), shape)
+    offers(state, choices, &Face::of_free(state, node, alloc), shape)
 }
 
 /// The seats of a machine with so much free, by the type of the GPUs.

@@ -224,11 +224,15 @@ impl State {
     }
 
     /// Takes a closed lease off the counts of its tenant and those above it, with the time that it was held for an agent
-    /// that was away.
-    pub(crate) fn discharge(&mut self, tenant: TenantId, lease: &Lease) {
+    /// that was away. It was charged from `charged_from_ms` on, which is before its grant if that was corrected for clock skew.
+    pub(crate) fn discharge(&mut self, tenant: TenantId, lease: &Lease, charged_from_ms: u64) {
         let (since_ms, step_ms) = (self.since_end_ms(lease), (self.meta.settings.usage_half_life_ms / STEPS).max(1));
-        let gpu_ms = decayed_use(lease.amounts.all_gpus(), since_ms, step_ms);
-        let core_ms = decayed_use(u64::from(lease.amounts.cores), since_ms, step_ms);
+        let refund = |used: u64| {
+            let use_from = |from_ms: u64| decayed_use(used, self.meta.real_ms().saturating_sub(from_ms), step_ms);
+            let skew = use_from(charged_from_ms).saturating_sub(use_from(lease.taken_ms()));
+            decayed_use(used, since_ms, step_ms).saturating_add(skew)
+        };
+        let (gpu_ms, core_ms) = (refund(lease.amounts.all_gpus()), refund(lease.amounts.cores.into()));
         self.account(tenant, |own, used| {
             own.leases = own.leases.saturating_sub(used);
             own.used.take(&lease.amounts);

@@ -418,6 +418,7 @@ mod tests {
             key: Default::default(),
             enforced: Default::default(),
             withheld: Default::default(),
+            probation: Default::default(),
             devices: [("fpga".to_owned(), 0b1101), ("tpu".to_owned(), 1)].into_iter().collect(),
             linked: Default::default(),
         }

@@ -1,11 +1,14 @@
-//! How a lease ends, in three steps: it is *decided* once (its verdict), *drains* part by part, and is *closed* with
+//! How a lease ends, in three steps: it is *decided* (its verdict), *drains* part by part, and is *closed* with
 //! the release of its last part. Closing it writes the task's next state and its only result.
+//!
+//! Ranks crash when they lose a peer, usually long before the peer's node is known to be lost. So FAILED stops the other
+//! ranks at once, but is provisional until the lease closes: a fault of a node or GPU replaces it.
 //!
 //! Callers must run these functions inside [`State::change_job`] of the lease's job.
 
 use planted::{Bug, planted};
 
-use crate::command::{Rejection, decided, stale};
+use crate::command::{Rejection, decided, default_retry, stale};
 use crate::ctx::Ctx;
 use crate::fit;
 use crate::id::*;
@@ -64,16 +67,20 @@ pub fn clip(text: &str) -> String {
 }
 
 impl State {
-    /// Gives the lease its verdict. The first one in log order stands; later ones are refused.
+    /// Gives the lease its verdict. The first one in log order stands, except that a machine fault replaces FAILED.
     pub(crate) fn decide(&mut self, ctx: &Ctx<'_>, token: Token, ruling: Ruling) -> Result<(), Rejection> {
         let lease = &self.leases.get(&token).ok_or_else(|| stale(token))?.value;
-        if let Some(verdict) = &lease.verdict {
-            return Err(decided(token, verdict.kind));
-        }
+        let outranks_failure = self.meta.level >= 3 && ruling.kind.is_of_machine() && !planted(Bug::FirstExitDecides);
+        let clock_ms = match &lease.verdict {
+            None => self.meta.clock_ms,
+            // The grace period began with the first verdict.
+            Some(first) if first.kind == VerdictKind::Failed && outranks_failure => first.clock_ms,
+            Some(first) => return Err(decided(token, first.kind)),
+        };
         let verdict = Verdict {
             kind: ruling.kind,
             rev: ctx.rev,
-            clock_ms: self.meta.clock_ms,
+            clock_ms,
             exit: ruling.exit,
             node: ruling.node,
             preemptor: ruling.preemptor,
@@ -89,44 +96,59 @@ impl State {
     /// first rank of a job that runs once.
     pub(crate) fn decide_by_exits(&mut self, ctx: &Ctx<'_>, token: Token, news: &[RankExit], node: NodeId) {
         let Some(lease) = self.leases.get(&token) else { return };
-        let bad =
-            news.iter().find(|exit| !exit.exit.ok() || !matches!(exit.cause, ExitCause::Own | ExitCause::Stopped));
-        let ruling = match bad {
-            Some(bad) => {
-                let text = match bad.exit {
-                    Exit { signal: 0, code } => format!("rank {} exited with {code}", bad.rank),
-                    Exit { signal, .. } => format!("rank {} was ended by signal {signal}", bad.rank),
-                };
-                let (kind, text) = match bad.cause {
-                    ExitCause::Own | ExitCause::Stopped => (VerdictKind::Failed, text),
-                    ExitCause::TimeLimit if self.is_by_former_limit(&lease.value) => {
-                        (VerdictKind::Lost, format!("rank {} was ended at the job's former time limit", bad.rank))
-                    }
-                    ExitCause::TimeLimit => {
-                        (VerdictKind::TimedOut, format!("rank {} reached the time limit", bad.rank))
-                    }
-                    ExitCause::LeaseEnd if self.meta.level < 2 => {
-                        (VerdictKind::Lost, format!("rank {} outlived its lease", bad.rank))
-                    }
-                    ExitCause::LeaseEnd => {
-                        let why = "its lease ended, or its machine or the agent's service was stopped";
-                        (VerdictKind::Lost, format!("rank {} was cut off: {why}", bad.rank))
-                    }
-                    ExitCause::GpuFault => (VerdictKind::GpuFault, format!("{text} after a GPU fault")),
-                };
-                Ruling::new(kind, text).on(node).with_exit(bad.exit)
-            }
-            None => {
-                let text = match lease.value.parts.iter().all(Part::all_exited) {
-                    true => "every rank exited 0",
-                    false if self.is_over(&lease.value) => "its command exited 0",
-                    false => return,
-                };
-                Ruling::new(VerdictKind::Succeeded, text).with_exit(Exit { code: 0, signal: 0 })
-            }
+        let is_bad = |exit: &&RankExit| match exit.cause {
+            ExitCause::Own => !exit.exit.ok(),
+            ExitCause::Stopped if self.meta.level < 3 => !exit.exit.ok(),
+            // Without a verdict, the agent stopped it: a sibling's shim died, or a leader withdrew the lease.
+            ExitCause::Stopped => lease.value.verdict.is_none(),
+            ExitCause::TimeLimit | ExitCause::LeaseEnd | ExitCause::GpuFault => true,
         };
-        // An earlier verdict stands; the exits are recorded all the same.
-        let _ = self.decide(ctx, token, ruling);
+        let mut rulings: Vec<Ruling> =
+            news.iter().filter(is_bad).map(|bad| self.ruling_of_exit(&lease.value, bad, node)).collect();
+        if rulings.is_empty() {
+            let text = match lease.value.parts.iter().all(Part::all_exited) {
+                true => "every rank exited 0",
+                false if self.is_over(&lease.value) => "its command exited 0",
+                false => return,
+            };
+            rulings.push(Ruling::new(VerdictKind::Succeeded, text).with_exit(Exit { code: 0, signal: 0 }));
+        }
+        for ruling in rulings {
+            // The exits are recorded even if an earlier verdict stands.
+            let _ = self.decide(ctx, token, ruling);
+        }
+    }
+
+    fn ruling_of_exit(&self, lease: &Lease, bad: &RankExit, node: NodeId) -> Ruling {
+        let (rank, on_node) = (bad.rank, self.on_node(node));
+        let text = match bad.exit {
+            Exit { signal: 0, code } => format!("rank {rank} exited with {code}"),
+            Exit { signal, .. } => format!("rank {rank} was ended by signal {signal}"),
+        };
+        let (kind, text) = match bad.cause {
+            ExitCause::Stopped if self.meta.level >= 3 => {
+                (VerdictKind::Lost, format!("rank {rank} was stopped{on_node}: another rank or the lease was lost"))
+            }
+            ExitCause::Own | ExitCause::Stopped => (VerdictKind::Failed, text),
+            ExitCause::TimeLimit if self.is_by_former_limit(lease) => {
+                (VerdictKind::Lost, format!("rank {rank} was ended at the job's former time limit"))
+            }
+            ExitCause::TimeLimit => (VerdictKind::TimedOut, format!("rank {rank} reached the time limit")),
+            ExitCause::LeaseEnd if self.meta.level < 2 => {
+                (VerdictKind::Lost, format!("rank {rank} outlived its lease"))
+            }
+            ExitCause::LeaseEnd => {
+                let why = "its lease ended, or its machine or the agent's service was stopped";
+                (VerdictKind::Lost, format!("rank {rank} was cut off{on_node}: {why}"))
+            }
+            ExitCause::GpuFault => (VerdictKind::GpuFault, format!("{text} after a GPU fault{on_node}")),
+        };
+        Ruling::new(kind, text).on(node).with_exit(bad.exit)
+    }
+
+    /// " on NAME" for the text of a verdict. Empty below level 3, whose texts are frozen.
+    pub(crate) fn on_node(&self, node: NodeId) -> String {
+        if self.meta.level < 3 { String::new() } else { format!(" on {}", self.node_name(node)) }
     }
 
     /// Whether the first rank has exited, and the job ends with it.
@@ -157,6 +179,19 @@ impl State {
         );
     }
 
+    /// Releases a part at its agent's report. Ranks that a verdict stopped before their start have no exits, which is no
+    /// fault of the node.
+    pub(crate) fn release_reported(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId) {
+        let Some(lease) = self.leases.get(&token).map(|lease| &lease.value) else { return };
+        let is_unstarted =
+            |part: &Part| part.node == node && matches!(part.state, PartState::Held | PartState::Prepared { .. });
+        if lease.verdict.is_some() && lease.parts.iter().any(is_unstarted) {
+            self.free_part(ctx, token, node);
+        } else {
+            self.release_part(ctx, token, node);
+        }
+    }
+
     /// `what` tells the cause, if the ranks had not exited.
     pub(crate) fn release_since(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId, what: &str) {
         let Some(lease) = self.leases.get(&token) else { return };
@@ -168,6 +203,10 @@ impl State {
             let text = format!("{} {what}", self.node_name(node));
             let _ = self.decide(ctx, token, Ruling::new(VerdictKind::Lost, text).on(node));
         }
+        self.free_part(ctx, token, node);
+    }
+
+    fn free_part(&mut self, ctx: &mut Ctx<'_>, token: Token, node: NodeId) {
         let open = self.leases.update(&token, |lease| {
             for part in lease.value.parts.iter_mut().filter(|part| part.node == node) {
                 part.state = PartState::Released;
@@ -230,7 +269,9 @@ impl State {
     /// Removes the lease, and writes the task's next state and, if the task ended, its result.
     fn close(&mut self, ctx: &mut Ctx<'_>, token: Token) {
         let Some(lease) = self.leases.remove(&token) else { return };
-        let lease = &lease.value;
+        let recorded = &lease.value;
+        let corrected = self.without_clock_skew(recorded);
+        let lease = corrected.as_ref().unwrap_or(recorded);
         let verdict = lease.verdict.clone().unwrap_or_else(|| Verdict {
             kind: VerdictKind::Succeeded,
             rev: ctx.rev,
@@ -249,8 +290,9 @@ impl State {
         if let Some(job) = self.jobs.get(&lease.task.job) {
             let tenant = job.value.tenant;
             self.index.count_lease(token, &job.value, false);
-            self.count_attempt(tenant, lease, verdict.kind);
-            self.discharge(tenant, lease);
+            // These counters have included the open lease, and must never decrease.
+            self.count_attempt(tenant, recorded, verdict.kind);
+            self.discharge(tenant, lease, recorded.taken_ms());
         }
         let Some(facts) = self.close_facts(ctx, lease, &verdict) else { return };
         let Some(phase) = self.tasks.get(&lease.task).map(|task| &task.value.phase) else { return };
@@ -258,6 +300,7 @@ impl State {
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
         self.book_attempt(lease, verdict.kind, outcome);
         let cause = self.write_attempt(token, lease, &verdict, &next);
+        self.update_suspects(lease, verdict.kind);
         if next.hold {
             self.jobs.update(&lease.task.job, |job| job.value.holds.launch = true);
         }
@@ -295,10 +338,13 @@ impl State {
             VerdictKind::LaunchNode | VerdictKind::GpuFault => u32::from(task.excused_in_row).saturating_add(1),
             _ => u32::from(task.used.retries).saturating_add(1),
         };
-        let wait_ms = match nth {
+        let requeue = retry::nth_requeue_backoff(task, verdict, self.run_ms(lease)).filter(|_| self.meta.level >= 3);
+        let wait_ms = match (requeue, nth) {
+            // This backoff protects the cluster, so the job's own settings don't apply.
+            (Some(nth), _) => retry::backoff_ms(&default_retry(), nth, ctx.salt, lease.task, lease.attempt),
             // After the first lost node the task may start again at once.
-            0 => 0,
-            nth => retry::backoff_ms(spec, nth, ctx.salt, lease.task, lease.attempt),
+            (None, 0) => 0,
+            (None, nth) => retry::backoff_ms(spec, nth, ctx.salt, lease.task, lease.attempt),
         };
         let excused_out = task.excused_in_row.saturating_add(1) >= settings.excused_in_row
             || task.used.excused().saturating_add(1) >= settings.excused_in_sum;
@@ -314,6 +360,7 @@ impl State {
             excused_out,
             not_before_ms: self.meta.clock_ms.saturating_add(wait_ms),
             refused: self.is_refused(job, verdict),
+            requeue_loop: requeue.is_some(),
         })
     }
 

@@ -32,6 +32,8 @@ pub(crate) struct CloseFacts {
     pub not_before_ms: u64,
     /// The machine lacks what the job needs, and is known for that: others may take the job at once.
     pub refused: bool,
+    /// The job keeps being requeued right after its start.
+    pub requeue_loop: bool,
 }
 
 /// The counter of `Used` that an attempt is charged to.
@@ -76,6 +78,7 @@ pub(crate) fn next(from: &Phase, by: By) -> Option<Next> {
                 }
                 (_, CloseFacts { stop: true, .. }) => end(Cancelled, None),
                 (VerdictKind::Failed | VerdictKind::LaunchJob, _) => to(again, Some(Burn::Retry)),
+                (VerdictKind::Preempted, CloseFacts { requeue_loop: true, .. }) => to(again, Some(Burn::Preempted)),
                 (VerdictKind::Preempted, _) => to(Phase::Pending, Some(Burn::Preempted)),
                 (VerdictKind::LaunchNode, CloseFacts { refused: true, .. }) => to(Phase::Pending, Some(Burn::Refused)),
                 (VerdictKind::Lost | VerdictKind::LaunchNode | VerdictKind::GpuFault, facts) => {
@@ -100,8 +103,14 @@ pub(crate) fn next(from: &Phase, by: By) -> Option<Next> {
 mod tests {
     use super::*;
 
-    const FACTS: CloseFacts =
-        CloseFacts { stop: false, retry_left: true, excused_out: false, not_before_ms: 7, refused: false };
+    const FACTS: CloseFacts = CloseFacts {
+        stop: false,
+        retry_left: true,
+        excused_out: false,
+        not_before_ms: 7,
+        refused: false,
+        requeue_loop: false,
+    };
     const AGAIN: Phase = Phase::Retrying { not_before_ms: 7 };
 
     fn close(verdict: VerdictKind, facts: CloseFacts) -> (Phase, Option<Burn>, bool) {

@@ -15,7 +15,8 @@ pub fn lines(why: &v1::Why) -> Vec<String> {
         return vec![format!("{job} is {}: {until}. If that takes long, ares nodes says what to do.", why.state)];
     }
     if why.code.is_empty() {
-        return vec![format!("{job} does not wait: it is {}.", why.state)];
+        let notes = why.assumes.iter().map(|note| row("Note", note));
+        return [format!("{job} does not wait: it is {}.", why.state)].into_iter().chain(notes).collect();
     }
     if !why.parts.is_empty() {
         let starts = if why.job_id == 0 { "would start" } else { "starts" };

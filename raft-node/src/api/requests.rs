@@ -308,6 +308,7 @@ fn consumed(told: Option<v1::Consumption>, present: Present) -> Consumption {
         starved: told.starved_rank,
         gpus,
         oom_killed: told.oom_killed_rank,
+        run_ms: if present.level < 3 { 0 } else { told.run_ms },
     }
 }
 

@@ -120,6 +120,7 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
         revision: state.meta.rev.0,
         now_unix_ms: state.meta.wall_ms,
         has_partners: !state.partners.is_empty() || !state.index.leavers.is_empty(),
+        assumes: exclusions(state, reader, job, why.is_some()),
         ..Default::default()
     };
     match why {
@@ -129,6 +130,27 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
             None => about,
         },
     }
+}
+
+/// The nodes that the job avoids because it or its array failed there, if the reader may know how attempts ended.
+fn exclusions(state: &State, reader: Option<&Person>, id: JobId, waits: bool) -> Vec<String> {
+    let is_visible = |job: &&Job| !state.seen(reader.map(Person::reader), job, None, None).is_partial;
+    let job = state.jobs.get(&id).map(|job| &job.value).filter(is_visible);
+    let Some(job) = job.filter(|job| waits || job.array().is_some()) else { return Vec::new() };
+    let of_array = state.excluded_by_array(job).map(|(node, suspect)| {
+        let (name, failures) = (state.node_name(node), suspect.failures);
+        format!(
+            "{failures} attempts in a row failed on {name}: the array excludes it if another machine can run its tasks"
+        )
+    });
+    let of_retry = state.exclusions(id, job).of_retry.map(|node| {
+        let name = state.node_name(node);
+        format!(
+            "its last attempt failed on {name}: it waits for another machine if one can run it. After the backoff, \
+             ares requeue {id} lifts that"
+        )
+    });
+    of_array.chain(of_retry).collect()
 }
 
 /// For the task of an array that is held by itself, and is no job yet.
@@ -199,7 +221,12 @@ fn told(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1:
         latest_unix_ms: start_unix_ms(state, why.latest),
         changes: why.changes.iter().map(|found| change(state, found)).collect(),
         parts: parts.collect(),
-        assumes: sent_back.into_iter().chain(beside_held(state, JobId(about.job_id))).chain(why.assumes).collect(),
+        assumes: sent_back
+            .into_iter()
+            .chain(beside_held(state, JobId(about.job_id)))
+            .chain(about.assumes)
+            .chain(why.assumes)
+            .collect(),
         ..about
     }
 }

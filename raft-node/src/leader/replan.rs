@@ -94,9 +94,12 @@ impl Settled {
             left.entry(part.node).or_insert(before).take(part);
         }
         let (mut waiting, mut barred) = (BTreeSet::new(), BTreeMap::new());
+        let mut has_exclusions = false;
         for (task, reason) in &plan.reasons {
             let job = &state.jobs.get(&task.job)?.value;
             match **reason {
+                // Other jobs of this shape may use the excluded nodes, and an exclusion ends without an event.
+                _ if !state.exclusions(task.job, job).is_empty() => has_exclusions = true,
                 // Quotas and licenses say nothing about the shape, and a shorter job may fit before a window.
                 Reason::Quota { .. } | Reason::LicensesBusy { .. } | Reason::SetAside { .. } => {}
                 _ if !job.spec.reservation().is_empty() => {}
@@ -111,7 +114,7 @@ impl Settled {
             }
         }
         let keeps_ms = plan.steps.clamp(ORDER_KEEPS_MS.0, ORDER_KEEPS_MS.1);
-        let order_keeps = (!barred.is_empty()).then(|| state.meta.clock_ms.saturating_add(keeps_ms));
+        let order_keeps = (has_exclusions || !barred.is_empty()).then(|| state.meta.clock_ms.saturating_add(keeps_ms));
         Some(Self {
             nodes: state.nodes.clone(),
             allocs: state.allocs.clone(),

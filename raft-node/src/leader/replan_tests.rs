@@ -177,3 +177,18 @@ fn the_planner_rests_while_a_job_makes_room_and_not_when_it_has() {
     assert!(!holds(&mut settled, &world));
     assert_eq!(planned(&world).0.places.len(), 1);
 }
+
+#[test]
+fn a_retry_that_avoids_a_node_says_nothing_about_other_jobs_of_its_shape() {
+    let mut world = World::new();
+    let [_, (node, token)] = [("n1", 1), ("n2", 2)].map(|(name, seed)| {
+        let (node, _) = world.register(machine(name, seed, 1));
+        let job = world.submit(limited(one_gpu(), 0, 60_000));
+        (node, world.place(job, &[node]).expect("it fits"))
+    });
+    world.report(node, token, ended(0, 1, 1)).expect("a live part");
+    world.wait(2_000);
+    let mut settled = settle(&world);
+    world.submit(one_gpu());
+    assert!(!holds(&mut settled, &world));
+}

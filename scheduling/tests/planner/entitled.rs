@@ -199,7 +199,7 @@ fn nor_does_it_while_the_last_holder_ends() {
             assert!(groups.limits.memory.kept_for().told.contains(&gang), "{step}");
         }
         if groups.runs(short) {
-            groups.site.drain(token);
+            groups.site.finish(token);
         }
         groups.settle();
         assert!(groups.runs(gang) && groups.runs(notebook), "{step}");

@@ -7,6 +7,7 @@ mod cuts;
 mod devices;
 mod domains;
 mod entitled;
+mod failures;
 mod friday;
 mod guarantees;
 mod machines;

@@ -39,6 +39,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &GpuHealthChan
         state.index.gpus.insert(uuid, change.node);
     }
     if change.end_lease {
+        state.note_node_fault(change.node);
         end_lease(state, ctx, change);
     }
     state.show_node(ctx, change.node);
@@ -49,9 +50,10 @@ fn end_lease(state: &mut State, ctx: &mut Ctx<'_>, change: &GpuHealthChange) {
     let Some(alloc) = state.allocs.get(&change.node) else { return };
     let Some(token) = alloc.holders.get(&change.slot).copied() else { return };
     let Some(job) = state.leases.get(&token).map(|lease| lease.value.task.job) else { return };
-    let ruling = Ruling::new(VerdictKind::GpuFault, format!("GPU slot {}: {}", change.slot, change.reason));
+    let text = format!("GPU slot {}{}: {}", change.slot, state.on_node(change.node), change.reason);
+    let ruling = Ruling::new(VerdictKind::GpuFault, text);
     state.change_job(ctx, job, |state, ctx| {
-        // An earlier verdict stands.
+        // An earlier verdict stands, unless it is FAILED.
         let _ = state.decide(ctx, token, ruling.on(change.node));
     });
 }

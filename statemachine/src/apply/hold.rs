@@ -10,7 +10,7 @@
 //! it also releases the tasks that were held before they began.
 //!
 //! Requeue ends a running attempt as PREEMPTED and cuts a backoff short; a lent job is called back. It refuses ALREADY_DECIDED if the attempt has
-//! a verdict, and CONFLICT for an array.
+//! a verdict, and CONFLICT for an array. A pending retry may then use the node on which it failed.
 //!
 //! All refuse NOT_FOUND, ALREADY_ENDED, NOT_OWNER.
 
@@ -20,6 +20,7 @@ use crate::ctx::{Ctx, DONE};
 use crate::id::*;
 use crate::lease::Ruling;
 use crate::record::*;
+use crate::retry::REQUEUED_BY;
 use crate::state::State;
 use crate::transition::{self, By};
 
@@ -73,7 +74,7 @@ pub(super) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
     let task = TaskKey::only(id);
     match state.tasks.get(&task).map(|task| task.value.phase.clone()) {
         Some(Phase::Leased { token }) => state.change_job(ctx, id, |state, ctx| {
-            let ruling = Ruling::new(VerdictKind::Preempted, format!("requeued by {}", ctx.actor));
+            let ruling = Ruling::new(VerdictKind::Preempted, format!("{REQUEUED_BY} {}", ctx.actor));
             state.decide(ctx, token, ruling)
         })?,
         Some(phase @ Phase::Retrying { .. }) => state.change_job(ctx, id, |state, _| {
@@ -81,7 +82,8 @@ pub(super) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
                 state.tasks.update(&task, |task| task.value.phase = next.phase);
             }
         }),
-        Some(Phase::Pending | Phase::Ended { .. }) | None => {}
+        Some(Phase::Pending) => state.lift_retry_exclusion(id),
+        Some(Phase::Ended { .. }) | None => {}
     }
     DONE
 }

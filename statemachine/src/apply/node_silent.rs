@@ -36,6 +36,9 @@ pub(super) fn apply(
     if let (Some(first), true) = (tokens.first(), silent.is_empty()) {
         return Err(stale(*first));
     }
+    if !silent.is_empty() {
+        state.note_node_fault(node);
+    }
     for (token, job) in silent {
         state.change_job(ctx, job, |state, ctx| lose(state, ctx, token, node, stuck));
     }
@@ -57,7 +60,7 @@ fn lose(state: &mut State, ctx: &mut Ctx<'_>, token: Token, node: NodeId, stuck:
             "operator" if state.meta.level >= 2 => format!("an operator said that nothing runs on {name} any more"),
             _ => format!("{name} was silent for longer than the lease"),
         };
-        // An earlier verdict stands.
+        // An earlier verdict stands, unless it is FAILED.
         let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Lost, text).on(node));
     }
     if !stuck {

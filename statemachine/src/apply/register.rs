@@ -76,6 +76,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNod
         renamed::take_along(state, id, &former);
     }
     reconcile(state, ctx, register, id, booted);
+    state.note_node_return(id);
     find_orphans(state, ctx, register, id);
     state.show_node(ctx, id);
     let epoch = state.nodes.get(&id).map_or(0, |node| node.value.epoch);
@@ -458,6 +459,7 @@ fn write_node(
         withheld: old.as_ref().map(|old| old.value.withheld.clone()).unwrap_or_default(),
         devices: register.devices.clone(),
         linked: register.linked.clone(),
+        probation: old.as_ref().map(|old| old.value.probation).unwrap_or_default(),
     };
     node.withhold();
     state.forget_lacks(id);
@@ -515,6 +517,7 @@ fn reconcile(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNode, id: 
                 state.consume(token, part.consumed);
                 state.release_part(ctx, token, id);
             } else if booted && state.meta.level >= 2 {
+                state.note_node_fault(id);
                 state.release_since(ctx, token, id, "was rebooted");
             } else if booted || dead.contains(&token) {
                 state.release_part(ctx, token, id);
@@ -561,7 +564,7 @@ fn leave_to_silence(state: &mut State, ctx: &mut Ctx<'_>, token: Token, node: No
         return give_up_restored(state, ctx, token);
     }
     let text = format!("{} registered without the attempt", state.node_name(node));
-    // An earlier verdict stands.
+    // An earlier verdict stands, unless it is FAILED.
     let _ = state.decide(ctx, token, Ruling::new(VerdictKind::Lost, text).on(node));
 }
 

@@ -68,13 +68,13 @@ fn one(state: &mut State, ctx: &mut Ctx<'_>, node: NodeId, epoch: u64, item: &Re
                 let news = exited(state, ctx, token, node, exits);
                 state.consume(token, item.consumed);
                 if *released || planted(Bug::FreedOnFirstExit) {
-                    state.release_part(ctx, token, node);
+                    state.release_reported(ctx, token, node);
                 }
                 late(before.filter(|_| news.iter().any(|exit| exit.cause != ExitCause::Stopped)))
             }
             PartReport::Released => {
                 state.consume(token, item.consumed);
-                state.release_part(ctx, token, node);
+                state.release_reported(ctx, token, node);
                 Ok(())
             }
             PartReport::LaunchFailed { fault, why, in_vain } => {

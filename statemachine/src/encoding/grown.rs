@@ -129,6 +129,9 @@ pub const FIELDS: &[Field] = &[
     Field { number: 100, of: "AttemptRow", name: "stay", level: 2 },
     Field { number: 101, of: "Ended", name: "unbegun", level: 2 },
     Field { number: 102, of: "RegisterNode", name: "began_ms", level: 2 },
+    Field { number: 103, of: "Consumption", name: "run_ms", level: 3 },
+    Field { number: 104, of: "Progress", name: "suspects", level: 3 },
+    Field { number: 105, of: "Node", name: "probation", level: 3 },
 ];
 
 #[derive(Debug, PartialEq, Eq)]

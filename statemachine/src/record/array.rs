@@ -1,5 +1,7 @@
 //! Arrays: their tasks, and how far they are. `array` has the rules.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 use super::{EndCause, TaskOutcome};
@@ -93,6 +95,20 @@ pub struct Progress {
     /// Open tasks beyond the array's limit, which was lowered after they had begun.
     #[serde(with = "Grown::<87>")]
     pub surplus: u32,
+    /// Nodes on which tasks have failed since the last success there. `exclusion` has the rules.
+    #[serde(with = "Grown::<104>")]
+    pub suspects: BTreeMap<NodeId, Suspect>,
+}
+
+/// A node on which an array's tasks fail.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Suspect {
+    /// Consecutive failed attempts.
+    pub failures: u32,
+    /// How often it was excluded for these.
+    pub exclusions: u32,
+    /// Cluster time at which the last exclusion ends; 0 = there was none.
+    pub until_ms: u64,
 }
 
 /// How many of an array's tasks may start, as tasks of other arrays succeed.

@@ -59,6 +59,9 @@ pub struct Consumption {
     /// A rank in which a process was killed for lack of memory, whether the rank failed or not. It decides nothing.
     #[serde(with = "Grown::<82>")]
     pub oom_killed: Option<u32>,
+    /// The longest run time of a rank, by its node's monotonic clock; 0 = not reported.
+    #[serde(with = "Grown::<103>")]
+    pub run_ms: u64,
 }
 
 /// How an attempt used its GPUs, as its agents saw it from time to time.
@@ -92,6 +95,7 @@ impl Consumption {
         self.cpu_ms = self.cpu_ms.saturating_add(more.cpu_ms);
         self.starved = self.starved.or(more.starved);
         self.oom_killed = self.oom_killed.or(more.oom_killed);
+        self.run_ms = self.run_ms.max(more.run_ms);
         self.gpus.add(more.gpus);
     }
 }
@@ -133,7 +137,7 @@ pub struct Master {
     pub port: u16,
 }
 
-/// Why a lease ends. The first verdict in log order stands.
+/// Why a lease ends. The first verdict in log order stands, except that a machine fault replaces FAILED.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     pub kind: VerdictKind,

@@ -53,6 +53,17 @@ pub struct Node {
     /// Which of these are linked.
     #[serde(with = "Grown::<83>")]
     pub linked: Linked,
+    #[serde(with = "Grown::<105>")]
+    pub probation: Probation,
+}
+
+/// The time after a fault in which a node is likely to fail again. `probation` has the rules.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Probation {
+    /// Cluster time at which it ends; 0 = the node never had a fault.
+    pub until_ms: u64,
+    /// The node has not registered since the fault.
+    pub awaits_return: bool,
 }
 
 /// A machine that was removed from a secure cluster. It is kept for good, since certificates never end.

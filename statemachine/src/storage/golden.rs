@@ -113,6 +113,9 @@ fn records_are_encoded_as_they_were() {
     golden.record("job.some_cancelled", &versioned(Job { rare: Some(rare(ArrayRole::Whole(some))), ..job() }));
     let by_users = Progress { cancelled_by: vec![UserId(9), UserId(300)], ..progress() };
     golden.record("job.cancelled_by", &versioned(Job { rare: Some(rare(ArrayRole::Whole(by_users))), ..job() }));
+    let suspects = [(NodeId(4), Suspect { failures: 300, exclusions: 2, until_ms: 70_000 })].into();
+    let failing = Progress { suspects, ..progress() };
+    golden.record("job.suspects", &versioned(Job { rare: Some(rare(ArrayRole::Whole(failing))), ..job() }));
     let late = TaskResult { cause: Some(EndCause::Deadline), ..result(TaskOutcome::Cancelled) };
     golden.record("task.late", &versioned(Task { result: Some(late), ..task(Phase::Pending) }));
     let mut refused = task(Phase::Pending);
@@ -141,6 +144,8 @@ fn records_are_encoded_as_they_were() {
     golden.record("lease.gpu_use", &versioned(busy));
     let killed = Lease { consumed: Consumption { oom_killed: Some(3), ..consumed }, ..lease(LeasePhase::Running) };
     golden.record("lease.oom_killed", &versioned(killed));
+    let measured = Lease { consumed: Consumption { run_ms: 70_000, ..consumed }, ..lease(LeasePhase::Running) };
+    golden.record("lease.run_ms", &versioned(measured));
     let fetch = Fetch { nodes: [NodeId(4), NodeId(300)].into(), over_ms: 70_000 };
     golden.record("lease.fetch", &versioned(Lease { fetch, ..lease(LeasePhase::Prepare) }));
     let mut starved = task(Phase::Ended { outcome: TaskOutcome::Failed });
@@ -155,6 +160,8 @@ fn records_are_encoded_as_they_were() {
     golden.record("node.out_for_a_while", &versioned(node(out(300), KillStrength::Weak)));
     let lacks = ["ann".into(), "bob".into()].into();
     golden.record("node.lacks", &versioned(Node { lacks, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
+    let probation = Probation { until_ms: 70_000, awaits_return: true };
+    golden.record("node.probation", &versioned(Node { probation, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
     let key = MachineKey([7; 32]);
     golden.record("node.key", &versioned(Node { key, ..node(NodeAdmin::Ready, KillStrength::Weak) }));
     let enforced = [("memory".into(), "cgroup2".into())].into();

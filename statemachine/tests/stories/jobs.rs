@@ -158,8 +158,14 @@ fn a_job_without_enough_memory_is_tried_again_only_where_that_may_help() {
         for (rank, node) in (0..).zip(nodes) {
             let starved = (rank == 1).then_some(rank);
             let gpus = GpuUse { looks: 2, busy_sum: 100 * u64::from(rank), peak_mib: 900 };
-            let consumed =
-                Consumption { peak_mib: 4_096 * u64::from(rank), cpu_ms: 5_000, starved, gpus, oom_killed: starved };
+            let consumed = Consumption {
+                peak_mib: 4_096 * u64::from(rank),
+                cpu_ms: 5_000,
+                run_ms: 0,
+                starved,
+                gpus,
+                oom_killed: starved,
+            };
             let (epoch, what) = (world.epoch(node), ended(rank, 1, 1));
             let _ = world.report_item(node, epoch, ReportItem { token, what, began_ms: 0, consumed });
         }

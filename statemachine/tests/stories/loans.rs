@@ -160,6 +160,8 @@ fn retries_count_across_clusters_and_a_guest_goes_back_with_its_last_token() {
         let lease = pair.there.place(guest, &[pair.node]).expect("placed");
         pair.there.run_as("guest", None, Command::Requeue { job: guest });
         let _ = pair.there.report(pair.node, lease, PartReport::Released);
+        // Skips the backoff of a requeue loop.
+        pair.there.run_as("guest", None, Command::Requeue { job: guest });
     }
     pair.settle();
     assert_eq!((pair.home.shown(job), pair.home.task(job).attempt), ("PENDING".into(), 255));

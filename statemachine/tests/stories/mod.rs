@@ -3,6 +3,7 @@
 mod accounts;
 mod arrays;
 mod audit;
+mod blame;
 mod cancel_tasks;
 mod cuts;
 mod devices;

@@ -314,3 +314,24 @@ fn a_start_that_only_the_next_agent_tells_has_its_own_time() {
     assert_eq!((began_ms(runs), began_ms(told)), (Some(granted_ms + 20), Some(granted_ms)));
     assert_eq!(world.task(jobs[1]).attempts[0].started_ms, Some(granted_ms + 20));
 }
+
+#[test]
+fn only_an_outage_that_the_agent_measured_is_charged() {
+    // A clock that is 40 days ahead, a real outage, and an agent that reports no run time.
+    for (outage_ms, run_ms, charged_ms) in
+        [(3_456_000_000, 13_000, 13_000), (600_000, 613_000, 613_000), (600_000, 0, 613_000)]
+    {
+        let mut world = World::new();
+        let (node, epoch) = world.register(machine("n1", 1, 1));
+        let (job, token) = start(&mut world, node, one_gpu());
+        world.wait(5_000);
+        without_a_leader(&mut world, outage_ms);
+        world.wait(8_000);
+        let consumed = Consumption { run_ms, ..Consumption::default() };
+        world.report_item(node, epoch, ReportItem { token, what: ended(0, 1, 0), began_ms: 0, consumed }).unwrap();
+        let row = &world.task(job).attempts[0];
+        let booked_ms: u64 = world.state.spent.iter().map(|(_, spent)| spent.held_ms).sum();
+        let share_ms = world.state.tenants.get(&TenantId(0)).unwrap().usage.gpu_ms;
+        assert_eq!([row.ended_ms - row.started_ms.unwrap(), booked_ms, share_ms], [charged_ms; 3]);
+    }
+}

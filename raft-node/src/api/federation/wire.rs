@@ -216,7 +216,7 @@ fn read_news(news: v1::GuestNews) -> Result<News, Status> {
 
 fn tried(tried: Tried) -> v1::GuestAttempt {
     let (nodes, gpus): (Vec<String>, Vec<Vec<u8>>) = tried.machines.into_iter().unzip();
-    let Consumption { peak_mib, cpu_ms, starved, gpus: used, oom_killed } = tried.consumed;
+    let Consumption { peak_mib, cpu_ms, starved, gpus: used, oom_killed, run_ms: _ } = tried.consumed;
     let attempt = v1::Attempt {
         attempt: tried.attempt,
         token: tried.lease.0,
@@ -250,6 +250,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> Tried {
         starved: attempt.oom_killed_rank.filter(|_| !attempt.cause.is_empty()),
         gpus: GpuUse { looks, busy_sum, peak_mib: attempt.peak_gpu_mem_mib },
         oom_killed: attempt.oom_killed_rank,
+        run_ms: 0,
     };
     // A verdict of a later release ends the attempt all the same.
     let verdict = VERDICTS.into_iter().find(|kind| kind.name() == attempt.verdict).unwrap_or(VerdictKind::Lost);

@@ -275,6 +275,7 @@ pub(super) fn node(admin: NodeAdmin, kill: KillStrength) -> Node {
         key: MachineKey::NONE,
         enforced: Default::default(),
         withheld: Default::default(),
+        probation: Default::default(),
         devices: Devices::default(),
         linked: Linked::default(),
     }

@@ -1,0 +1,59 @@
+//! Keeps a job off the nodes on which it or its array failed, as if it named them in `--exclude`. An exclusion is ignored
+//! while no other node in service could run the job. `statemachine::exclusion` decides which nodes these are.
+
+use std::collections::BTreeMap;
+
+use statemachine::exclusion::Exclusions;
+use statemachine::record::Job;
+use statemachine::spec::Shape;
+use statemachine::{JobId, NodeId, TenantId};
+
+use crate::bottleneck::bottleneck;
+use crate::cycle::{Cycle, Inside};
+use crate::quota::Planned;
+use crate::reason::Reason;
+
+/// The shapes that a cycle has narrowed, by all that they depend on.
+pub(crate) type Narrowed<'a> = BTreeMap<(Inside, TenantId, &'a [Shape], Exclusions), &'a [Shape]>;
+
+impl<'a> Cycle<'a> {
+    /// The shapes that are tried for a job, the largest first.
+    pub(crate) fn sizes_of(&mut self, id: JobId, job: &'a Job) -> &'a [Shape] {
+        let state = self.machines.state;
+        let known = (state, &mut self.cache.cutting, &mut self.cache.fleet);
+        let sizes = self.cuts.sizes_of(known, &job.spec, &mut self.steps);
+        let exclusions = state.exclusions(id, job);
+        if exclusions.is_empty() {
+            return sizes;
+        }
+        self.machines.look_for(&job.spec);
+        let key = (self.machines.inside(), job.tenant, sizes, exclusions.clone());
+        if let Some(narrowed) = self.narrowed.get(&key) {
+            return narrowed;
+        }
+        let (of_array, of_retry) = (exclusions.of_array.as_slice(), exclusions.of_retry.as_slice());
+        let both = [of_array, of_retry].concat();
+        let either = [of_array, of_retry].into_iter().filter(|nodes| (1..both.len()).contains(&nodes.len()));
+        let mut choices = [both.as_slice()].into_iter().chain(either);
+        let narrowed = choices.find_map(|nodes| self.without(job.tenant, sizes, nodes)).unwrap_or(sizes);
+        self.narrowed.insert(key, narrowed);
+        narrowed
+    }
+
+    /// The shapes without these nodes, if the smallest could run on others once they are free.
+    fn without(&mut self, tenant: TenantId, sizes: &[Shape], nodes: &[NodeId]) -> Option<&'a [Shape]> {
+        let state = self.machines.state;
+        let mut sizes = sizes.to_vec();
+        for shape in &mut sizes {
+            let names = nodes.iter().map(|node| state.node_name(*node).to_owned());
+            shape.machines.get_or_insert_default().without.extend(names);
+        }
+        let smallest = sizes.last()?;
+        let reason = bottleneck(&self.machines, self.cache, smallest);
+        self.steps += self.cache.fleet.looks(smallest);
+        let quota = || Planned::default().hit_on_all_machines(state, tenant, smallest);
+        let could_run =
+            (reason == Reason::Soon || reason.ends_with_time()) && quota().is_none_or(|hit| !hit.is_hopeless());
+        could_run.then(|| self.cuts.store(sizes.into()))
+    }
+}

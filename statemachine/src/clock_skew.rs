@@ -1,0 +1,25 @@
+//! Corrects an attempt's times by the run time that its agents measured.
+//!
+//! Time without a leader is measured by wall clocks. A leader that starts with its clock far ahead therefore records an
+//! outage that never happened, which would be charged to every running attempt.
+
+use crate::record::Lease;
+use crate::state::State;
+
+/// Smaller differences are explained by report latency and staggered ranks.
+const TOLERANCE_MS: u64 = 10_000;
+
+impl State {
+    /// The closing lease with its grant and start moved forward by the skew; `None` if its times are plausible.
+    /// Only time without a leader is ever removed.
+    pub(crate) fn without_clock_skew(&self, lease: &Lease) -> Option<Lease> {
+        let measured_ms = Some(lease.consumed.run_ms).filter(|ms| *ms > 0)?;
+        let startup_ms = lease.started_ms?.saturating_sub(lease.granted_ms);
+        let began_ms = self.ended_ms(lease).saturating_sub(measured_ms);
+        let excess_ms = began_ms.saturating_sub(startup_ms).saturating_sub(lease.taken_ms());
+        let skew_ms = excess_ms.min(self.meta.paused_ms.saturating_sub(lease.paused_ms));
+        let told_start_ms = lease.since_ms().saturating_add(skew_ms).min(began_ms);
+        let paused_ms = lease.paused_ms.saturating_add(skew_ms);
+        (skew_ms > TOLERANCE_MS).then(|| Lease { paused_ms, told_start_ms, ..lease.clone() })
+    }
+}

@@ -1,0 +1,111 @@
+//! Nodes that a job avoids because it failed there: a retry avoids the node of its last attempt, and an array the nodes
+//! that keep failing its tasks. No other job is affected.
+//!
+//! `apply` only keeps the record. The planner enforces an exclusion, as long as another node could run the job.
+//!
+//! Only attempts on one node count: the first rank of a gang to fail need not be on the broken node.
+
+use crate::id::*;
+use crate::record::*;
+use crate::state::State;
+
+/// Consecutive failures after which an array excludes a node.
+const FAILURES: u32 = 5;
+/// The first exclusion is short, since a run of bad inputs looks the same. Each further one is four times as long.
+const FIRST_EXCLUSION_MS: u64 = 60_000;
+const LONGEST_EXCLUSION_MS: u64 = 24 * 3_600_000;
+/// Nodes that one array keeps a record of.
+const SUSPECTS: usize = 64;
+/// Tasks among which a running sibling is sought.
+const SIBLINGS: usize = 256;
+
+/// The nodes that a waiting job avoids.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Exclusions {
+    /// The node on which its last attempt failed.
+    pub of_retry: Option<NodeId>,
+    pub of_array: Vec<NodeId>,
+}
+
+impl Exclusions {
+    pub fn is_empty(&self) -> bool {
+        self.of_retry.is_none() && self.of_array.is_empty()
+    }
+}
+
+fn is_failure(verdict: VerdictKind) -> bool {
+    matches!(verdict, VerdictKind::Failed | VerdictKind::LaunchJob)
+}
+
+impl State {
+    pub fn exclusions(&self, id: JobId, job: &Job) -> Exclusions {
+        Exclusions {
+            of_retry: self.failed_on(id),
+            of_array: self.excluded_by_array(job).map(|(node, _)| node).collect(),
+        }
+    }
+
+    /// The nodes that an array, or the array of a task, excludes at present.
+    pub fn excluded_by_array<'a>(&'a self, job: &'a Job) -> impl Iterator<Item = (NodeId, Suspect)> + 'a {
+        let array = self.array_of(job).unwrap_or(job).array();
+        let suspects = array.into_iter().flat_map(|(_, progress)| &progress.suspects);
+        suspects.filter(|(_, suspect)| suspect.until_ms > self.meta.clock_ms).map(|(node, suspect)| (*node, *suspect))
+    }
+
+    fn failed_on(&self, id: JobId) -> Option<NodeId> {
+        let task = &self.tasks.get(&TaskKey::only(id))?.value;
+        let last = task.attempts.back().filter(|last| self.meta.level >= 3 && is_failure(last.verdict))?;
+        task.avoid.back().copied().filter(|node| last.nodes == [*node])
+    }
+
+    /// Lets a waiting retry use the node on which it failed.
+    pub(crate) fn lift_retry_exclusion(&mut self, id: JobId) {
+        if self.failed_on(id).is_some() {
+            self.tasks.update(&TaskKey::only(id), |task| task.value.avoid.pop_back());
+        }
+    }
+
+    /// Counts the closed attempt of an array's task for or against its node.
+    pub(crate) fn update_suspects(&mut self, lease: &Lease, verdict: VerdictKind) {
+        let [Part { node, .. }] = lease.parts[..] else { return };
+        let (array, now_ms) = (self.body_id(lease.task.job), self.meta.clock_ms);
+        let job = self.jobs.get(&array).filter(|_| self.meta.level >= 3);
+        let Some((_, progress)) = job.and_then(|job| job.value.array()) else { return };
+        let is_cleared = verdict == VerdictKind::Succeeded && progress.suspects.contains_key(&node);
+        if !is_cleared && !is_failure(verdict) {
+            return;
+        }
+        let mut suspects = progress.suspects.clone();
+        let mut suspect = suspects.remove(&node).unwrap_or_default();
+        if !is_cleared {
+            suspect.failures = suspect.failures.saturating_add(1);
+            let is_due = suspect.failures >= FAILURES && suspect.until_ms <= now_ms;
+            let has_succeeded = progress.ended[TaskOutcome::Succeeded as usize] > 0;
+            if is_due && (has_succeeded || self.is_outlived_elsewhere(array, lease, node)) {
+                let duration_ms = FIRST_EXCLUSION_MS.saturating_mul(4u64.saturating_pow(suspect.exclusions));
+                suspect.until_ms = now_ms.saturating_add(duration_ms.min(LONGEST_EXCLUSION_MS));
+                suspect.exclusions = suspect.exclusions.saturating_add(1);
+            }
+            if suspects.len() >= SUSPECTS
+                && let Some((&least, _)) = suspects.iter().min_by_key(|(_, other)| (other.until_ms, other.failures))
+            {
+                suspects.remove(&least);
+            }
+            suspects.insert(node, suspect);
+        }
+        self.jobs.update(&array, |job| job.value.progress_mut().map(|progress| progress.suspects = suspects));
+    }
+
+    /// Whether a sibling has run on another node during the whole of the failed attempt.
+    fn is_outlived_elsewhere(&self, array: JobId, failed: &Lease, node: NodeId) -> bool {
+        let tasks = self.tasks.range(TaskKey::only(array.nth_task(0))..).take(SIBLINGS);
+        tasks.take_while(|(key, _)| self.body_id(key.job) == array).any(|(_, task)| {
+            let Phase::Leased { token } = task.value.phase else { return false };
+            self.leases.get(&token).is_some_and(|Versioned { value: sibling, .. }| {
+                sibling.verdict.is_none()
+                    && sibling.started_ms.is_some_and(|started_ms| started_ms <= failed.granted_ms)
+                    && sibling.parts.iter().all(|part| part.node != node)
+            })
+        })
+    }
+}

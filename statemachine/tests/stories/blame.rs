@@ -1,0 +1,163 @@
+//! Whether the job or a node is blamed for the end of an attempt.
+
+use crate::world::*;
+use statemachine::command::*;
+use statemachine::record::*;
+use statemachine::*;
+
+const DAY_MS: u64 = 24 * 3_600_000;
+
+/// A job without retries, with two ranks on each of n1 and n2.
+struct Gang {
+    world: World,
+    job: JobId,
+    token: Token,
+    nodes: [NodeId; 2],
+}
+
+impl Gang {
+    fn prepared(level: u16) -> Self {
+        let mut world = World { level, ..World::new() };
+        let nodes = [world.register(machine("n1", 1, 2)).0, world.register(machine("n2", 2, 2)).0];
+        let mut submit = job(on_nodes(2).ranks(2).gpus(1));
+        submit.spec.retry.max = 0;
+        let job = world.submit(submit);
+        let token = world.place(job, &nodes).unwrap();
+        let mut gang = Self { world, job, token, nodes };
+        (0..2).for_each(|part| gang.report(part, PartReport::Prepared { port: 1 }));
+        gang
+    }
+
+    fn running(level: u16) -> Self {
+        let mut gang = Self::prepared(level);
+        (0..2).for_each(|part| gang.report(part, PartReport::Started { port: 1 }));
+        gang
+    }
+
+    fn report(&mut self, part: usize, what: PartReport) {
+        let answer = self.world.report(self.nodes[part], self.token, what).map_err(|no| no.code);
+        assert!(matches!(answer, Ok(()) | Err(Code::AlreadyDecided)), "{answer:?}");
+    }
+
+    /// On n2 one rank crashes, and the other one ends with this cause.
+    fn exit(&mut self, cause: ExitCause) {
+        let exits = [exits(2, 1, 1, ExitCause::Own), exits(3, 1, 1, cause)].concat();
+        self.report(1, PartReport::Exited { exits, released: true });
+    }
+
+    fn silence(&mut self) {
+        let node = self.nodes[1];
+        self.world.run(Command::NodeSilent { node, epoch: self.world.epoch(node), tokens: vec![self.token] });
+    }
+
+    fn reboot(&mut self) {
+        self.world.register(RegisterNode { boot_id: [9; 16], ..machine("n2", 2, 2) });
+    }
+
+    fn lose_gpu(&mut self) {
+        let (node, health, reason) = (self.nodes[1], GpuHealth::Quarantined, "fell off the bus".into());
+        let epoch = self.world.epoch(node);
+        self.world.run(Command::GpuHealth(GpuHealthChange {
+            node,
+            epoch,
+            slot: 0,
+            health,
+            xid: 79,
+            reason,
+            end_lease: true,
+        }));
+        self.exit(ExitCause::Own);
+    }
+
+    fn on_probation(&self) -> [bool; 2] {
+        self.nodes.map(|node| self.world.state.nodes.get(&node).unwrap().value.is_on_probation(self.world.clock_ms))
+    }
+}
+
+const FAULTS: [fn(&mut Gang); 6] = [
+    Gang::silence,
+    Gang::reboot,
+    Gang::lose_gpu,
+    |gang| gang.exit(ExitCause::LeaseEnd),
+    |gang| gang.exit(ExitCause::GpuFault),
+    |gang| _ = gang.world.register(RegisterNode { dead: vec![gang.token], ..machine("n2", 2, 2) }),
+];
+
+#[test]
+fn a_fault_outranks_the_exits_of_peers_in_either_order() {
+    let crash: fn(&mut Gang) = |gang| gang.report(0, ended(0, 2, 1));
+    for steps in FAULTS.into_iter().flat_map(|fault| [[crash, fault], [fault, crash]]) {
+        let mut gang = Gang::running(LEVEL);
+        steps.iter().for_each(|step| step(&mut gang));
+        let task = gang.world.task(gang.job);
+        assert_eq!((&task.result, task.used.retries, task.used.excused()), (&None, 0, 1));
+        assert!(task.attempts[0].text.contains("n2"), "{task:?}");
+        assert_eq!(task.avoid, [gang.nodes[1]]);
+    }
+}
+
+#[test]
+fn at_level_2_the_first_exit_decides() {
+    for fault in FAULTS {
+        let mut gang = Gang::running(2);
+        gang.report(0, ended(0, 2, 1));
+        fault(&mut gang);
+        assert_eq!((gang.world.shown(gang.job).as_str(), gang.on_probation()), ("FAILED", [false; 2]));
+    }
+}
+
+#[test]
+fn ranks_that_are_stopped_after_a_failure_excuse_nothing() {
+    let stopped = PartReport::Exited { exits: exits(2, 2, 143, ExitCause::Stopped), released: true };
+    for (mut gang, end) in [(Gang::running(LEVEL), stopped), (Gang::prepared(LEVEL), PartReport::Released)] {
+        gang.report(0, ended(0, 2, 1));
+        gang.report(1, end);
+        assert_eq!(gang.world.shown(gang.job), "FAILED");
+    }
+}
+
+#[test]
+fn a_rank_that_is_stopped_without_a_verdict_has_neither_failed_nor_succeeded() {
+    for code in [0, 143] {
+        let mut gang = Gang::running(LEVEL);
+        gang.report(0, PartReport::Exited { exits: exits(0, 2, code, ExitCause::Stopped), released: true });
+        assert_eq!(gang.world.shown(gang.job), "LOST");
+    }
+}
+
+#[test]
+fn probation_lasts_a_week_from_the_return() {
+    for fault in [Gang::silence, Gang::lose_gpu] {
+        let mut gang = Gang::running(LEVEL);
+        fault(&mut gang);
+        assert_eq!(gang.on_probation(), [false, true]);
+        gang.world.wait(30 * DAY_MS);
+        gang.reboot();
+        gang.world.wait(6 * DAY_MS);
+        gang.reboot();
+        assert_eq!(gang.on_probation(), [false, true]);
+        gang.world.wait(DAY_MS);
+        assert_eq!(gang.on_probation(), [false; 2]);
+    }
+}
+
+#[test]
+fn a_requeue_loop_backs_off_until_an_attempt_runs_for_a_minute() {
+    for (level, expected_s) in [(2, [0; 6]), (LEVEL, [0, 0, 1, 2, 0, 0])] {
+        let mut world = World { level, ..World::new() };
+        let (node, _) = world.register(machine("n1", 1, 1));
+        let job = world.submit(one_gpu());
+        let backoffs_s = [10, 10, 10, 10, 60_000, 10].map(|run_ms| {
+            world.wait(10_000);
+            let token = world.place(job, &[node]).unwrap();
+            world.report(node, token, PartReport::Started { port: 1 }).unwrap();
+            world.wait(run_ms);
+            world.run(Command::Requeue { job });
+            let exits = exits(0, 1, 143, ExitCause::Stopped);
+            world.report(node, token, PartReport::Exited { exits, released: true }).unwrap();
+            let Phase::Retrying { not_before_ms } = world.task(job).phase else { return 0 };
+            (not_before_ms - world.clock_ms + 500) / 1_000
+        });
+        assert_eq!((backoffs_s, world.task(job).used.retries), (expected_s, 0));
+    }
+}
