@@ -18,6 +18,13 @@ const EFFECTS: usize = 2;
 /// Time from one beat of a rank to the next.
 pub const BEAT: Duration = Duration::from_millis(200);
 
+/// Shell functions by which a rank exits with 1 once the next rank has died. Each rank locks a file while it lives and
+/// empties it when it is done, so a slow peer is never taken for a dead one.
+const PEER_FUNCTIONS: &str = r#"own=$e.$ARES_FENCING_TOKEN.$RANK; peer=$e.$ARES_FENCING_TOKEN.$(((RANK + 1) % WORLD_SIZE))
+enter() { [ $WORLD_SIZE = 1 ] || { exec 9>"$own"; flock 9 && echo >&9; }; }
+check_peer() { if [ -s "$peer" ] && flock -n "$peer" test -s "$peer"; then exit 1; fi; }
+leave() { [ $WORLD_SIZE = 1 ] || : >"$own"; }"#;
+
 /// Where the jobs of a run write.
 #[derive(Clone, Debug)]
 pub struct Sink {
@@ -62,7 +69,9 @@ impl Sink {
              echo \"$1 $ARES_JOB_ID $ARES_ATTEMPT $RANK $ARES_FENCING_TOKEN $up $ARES_NODE:$CUDA_VISIBLE_DEVICES\" >> \"$f\"; }}; \
              act() {{ [ $RANK != 0 ] || '{}' fence run \"$e\" -- \
              sh -c \"echo $1 $ARES_ATTEMPT $ARES_FENCING_TOKEN >> '$e'\" || exit $?; }}; \
-             say start; act 1; i=0; while [ $i -lt $(({beats} + {STAGGER} * LOCAL_RANK)) ]; do sleep 0.2; say beat; i=$((i+1)); done; act 2; say end",
+             {PEER_FUNCTIONS}; say start; enter; act 1; i=0; \
+             while [ $i -lt $(({beats} + {STAGGER} * LOCAL_RANK)) ]; do sleep 0.2; say beat; check_peer; i=$((i+1)); done; \
+             act 2; leave; say end",
             self.ledger.display(),
             self.effects.display(),
             process::ares().display(),

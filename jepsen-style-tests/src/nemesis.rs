@@ -278,6 +278,9 @@ async fn all_end(cluster: &Cluster, jobs: &[Accepted], verdict: &mut Verdict) ->
 /// all its tasks.
 fn ended_once(ledger: &Ledger, job: &v1::Job, accepted: &Accepted) -> Result<(), String> {
     let result = job.result.as_ref().ok_or_else(|| format!("result_once: job {} has no result", job.id))?;
+    if job.attempts.iter().any(|attempt| attempt.verdict == "FAILED") {
+        return Err(format!("faults_are_free: job {} was blamed for a fault: {:?}", job.id, job.attempts));
+    }
     if accepted.tasks > 0 {
         let succeeded = job.array.as_ref().map_or(0, |array| array.succeeded);
         let whole = result.outcome == "SUCCEEDED" && succeeded == accepted.tasks;

@@ -65,6 +65,8 @@ pub struct Audit {
     exits: BTreeMap<(u64, u32), Exit>,
     /// Attempts of which a rank ended because its machine was shut down, not by its own.
     pub gave_way: BTreeSet<u64>,
+    /// Attempts of which a rank ran to the end of a failing script.
+    pub own_failures: BTreeSet<u64>,
     pub started: u64,
     ended_sessions: BTreeSet<SessionId>,
     /// The run is over.
@@ -206,6 +208,7 @@ impl World {
                 if result.outcome == TaskOutcome::Succeeded {
                     self.audit_success(task.job, token);
                 }
+                self.audit_blame(at, *task);
                 self.audit_retries(at, *task);
                 self.audit_turns(at, *task);
             }
@@ -421,7 +424,7 @@ impl World {
         if u64::from(task.attempt) > task.attempts.len() as u64 {
             return;
         }
-        let own = |row: &&AttemptRow| !matches!(row.verdict, VerdictKind::Lost | VerdictKind::Preempted);
+        let own = |row: &&AttemptRow| matches!(row.verdict, VerdictKind::Failed | VerdictKind::LaunchJob);
         let failed = task.attempts.iter().filter(own).count();
         if usize::from(task.used.retries) > failed {
             let text = format!("{} retries of job {} are burnt, {failed} attempts failed", task.used.retries, key.job);

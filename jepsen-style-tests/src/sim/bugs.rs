@@ -35,6 +35,7 @@ pub fn breaks(bug: Bug) -> &'static [&'static str] {
         Bug::RandomInApply => &["replicas_equal", "replay_equal"],
         Bug::LockAfterSession => &["lock_held"],
         Bug::LostBurnsRetry => &["retries_bounded"],
+        Bug::FirstExitDecides => &["faults_are_free"],
         // Of the Raft tier: a replica that refuses its own log has lost what it acknowledged, too.
         Bug::AckWithoutFsync | Bug::FsyncErrorIgnored | Bug::AckBeforeQuorum => &["nothing_lost", "committed_stays"],
         Bug::VoteNotKept => &["vote_kept"],
@@ -102,6 +103,7 @@ fn shown_by(bug: Bug) -> &'static [&'static str] {
         Bug::AckAfterEnd => &["late_word"],
         Bug::AckWithoutQuorum => &["isolate_leader"],
         Bug::DeadlineFromAck => &["slow_words"],
+        Bug::FirstExitDecides => &["reboot"],
         Bug::MonotonicClock => &["suspend"],
         Bug::NoMargin => &["stubborn", "mute_agent"],
         _ => &[],

@@ -225,8 +225,10 @@ pub enum Event {
 pub enum Process {
     /// It became its command.
     Runs,
-    /// It ends by itself, or after a SIGTERM.
+    /// It ends by itself.
     Ends { code: i32 },
+    /// It ends after a SIGTERM, or because it lost a peer.
+    Aborts { code: i32 },
     /// It ends because its machine shuts down.
     GivesWay { code: i32 },
     /// SIGKILL takes effect.

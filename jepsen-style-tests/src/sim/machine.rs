@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use gpu_agent::agent::fence;
 use gpu_agent::agent::part::Rank;
 use gpu_agent::shim::control::Stop;
-use gpu_agent::shim::record::{Exit, Outcome};
+use gpu_agent::shim::record::{Cause, Exit, Outcome};
 use gpu_agent::shim::watch::{Do, Seen, Watch};
 
 use super::agent::AgentProcess;
@@ -189,7 +189,7 @@ impl World {
         let boot = self.machines[agent].boot;
         let Some(shim) = self.machines[agent].shims.get(&key) else { return };
         if let Some((wait_ms, code)) = shim.script.and_then(|script| script.on_term) {
-            self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what: Process::Ends { code } });
+            self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what: Process::Aborts { code } });
         }
     }
 
@@ -234,7 +234,10 @@ impl World {
                     self.shim_step(agent, key, Seen::Started);
                     self.tell_rank(agent, key, Rank::Started);
                 }
-                Process::Ends { code } | Process::GivesWay { code } if shim.running => {
+                Process::Ends { code } | Process::Aborts { code } | Process::GivesWay { code } if shim.running => {
+                    if matches!(what, Process::Ends { .. }) && code != 0 {
+                        self.audit.own_failures.insert(key.0);
+                    }
                     if matches!(what, Process::GivesWay { .. }) {
                         self.audit.gave_way.insert(key.0);
                     }
@@ -282,6 +285,9 @@ impl World {
         if machine.agent.is_none() {
             self.sometimes.hit("a shim ended its rank after the agent had died");
         }
+        if matches!(outcome, Outcome::Exited { cause: Cause::LeaseEnd | Cause::Interrupted, .. }) {
+            self.crash_peers(key.0);
+        }
         self.tell_rank(agent, key, Rank::Ended(outcome));
     }
 
@@ -301,6 +307,9 @@ impl World {
     pub fn kill_shim(&mut self, agent: usize, key: Key) -> bool {
         let boot = self.machines[agent].boot;
         let Some(shim) = self.machines[agent].shims.remove(&key) else { return false };
+        if shim.running {
+            self.crash_peers(key.0);
+        }
         let alive = shim.running || shim.descendants;
         if !alive {
             self.rank_gone(agent, key);
@@ -354,10 +363,14 @@ impl World {
         let machine = &mut self.machines[agent];
         machine.boot += 1;
         machine.up = false;
+        let running: Vec<u64> = machine.shims.iter().filter(|(_, shim)| shim.running).map(|(key, _)| key.0).collect();
         let mut keys: Vec<Key> = std::mem::take(&mut machine.shims).into_keys().collect();
         keys.extend(std::mem::take(&mut machine.strays).into_keys());
         for key in keys {
             self.rank_gone(agent, key);
+        }
+        for token in running {
+            self.crash_peers(token);
         }
     }
 

@@ -4,6 +4,7 @@
 
 pub mod agent;
 pub mod audit;
+pub mod blame;
 #[cfg(feature = "planted")]
 pub mod bugs;
 pub mod campaign;

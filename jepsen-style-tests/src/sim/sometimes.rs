@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 pub const DEVICE_GIVEN: &str = "a job started with a device";
+pub const PEER_LOST: &str = "a rank lost a peer to a fault";
 pub const ROLE_GAINED: &str = "an operator changed another user's job";
 pub const ROLE_LOST: &str = "a command was refused, for its author was an operator no more";
 pub const NAME_KEPT: &str = "a machine with another key was refused its name";
@@ -25,6 +26,7 @@ pub const REQUIRED: &[&str] = &[
     "a job was cut over several machines",
     "a job started on slices of GPUs",
     DEVICE_GIVEN,
+    PEER_LOST,
     ROLE_GAINED,
     ROLE_LOST,
     NAME_KEPT,

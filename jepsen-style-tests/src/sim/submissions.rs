@@ -111,7 +111,7 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
         lease_ttl_ms: ttl_ms,
         kill_grace_ms: rng.range(100, ttl_ms / 4),
         retry: Retry {
-            max: rng.below(4) as u16,
+            max: rng.pick(&[0, 0, 0, 1, 2, 3]),
             initial_ms: rng.range(100, 1_000),
             mult_milli: 2_000,
             max_ms: 2_000,
