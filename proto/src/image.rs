@@ -2,34 +2,75 @@
 
 /// Longest name, in bytes.
 const BYTES: usize = 512;
-/// Words by which container programs read an image from a file or from another program, with their own rights.
-const SOURCES: [&str; 11] = [
-    "containers-storage",
-    "dir",
-    "docker",
-    "docker-archive",
-    "docker-daemon",
-    "library",
-    "oci",
-    "oci-archive",
-    "oras",
-    "ostree",
-    "tarball",
-];
+/// Longest tag, in bytes.
+const TAG_BYTES: usize = 128;
+/// Fewest hexadecimal digits of a digest.
+const DIGEST_DIGITS: usize = 32;
 
-/// What is wrong with a name; `None` = its registry must know.
+/// Why a name is not a reference to an image in a registry: `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`.
+///
+/// Give container engines only the [`full`] name: they would read `dir:x` as a local path.
 pub fn fault(image: &str) -> Option<String> {
-    let is_odd = |letter: char| !letter.is_ascii_alphanumeric() && !"._-:/@".contains(letter);
-    let is_plain = |letter: char| letter.is_ascii_alphanumeric();
-    let first = image.split(':').next().unwrap_or_default();
     if image.len() > BYTES {
         return Some(format!("{} bytes, the limit is {BYTES}", image.len()));
     }
-    if image.contains(is_odd) || !image.starts_with(is_plain) || !image.ends_with(is_plain) || image.contains("//") {
-        return Some(format!("{image:?} is no name of an image; write such as docker.io/library/debian:12"));
-    }
-    (first.len() < image.len() && SOURCES.contains(&first))
-        .then(|| format!("{image:?} may mean a file; write its registry as well, such as {}", full(image)))
+    let looks_like_path = image.contains(":/") && !image.contains("://");
+    let what =
+        if looks_like_path { "may mean a file, and images come from registries" } else { "is no name of an image" };
+    (!is_reference(&full(image))).then(|| format!("{image:?} {what}; write such as docker.io/library/debian:12"))
+}
+
+fn is_reference(full: &str) -> bool {
+    let Some((registry, rest)) = full.split_once('/') else { return false };
+    let (host, port) = split_suffix(registry, ':');
+    let (rest, digest) = split_suffix(rest, '@');
+    let (path, tag) = split_suffix(rest, ':');
+    host.split('.').all(|label| is_joined(label, |c| c.is_ascii_alphanumeric(), is_dashes))
+        && port.is_none_or(|port| consists_of(port, |c| c.is_ascii_digit()))
+        && path.split('/').all(is_path_component)
+        && tag.is_none_or(is_tag)
+        && digest.is_none_or(is_digest)
+}
+
+fn is_path_component(text: &str) -> bool {
+    is_joined(text, is_lower_or_digit, |separator| matches!(separator, "." | "_" | "__") || is_dashes(separator))
+}
+
+fn is_tag(text: &str) -> bool {
+    consists_of(text, |c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+        && !text.starts_with(['.', '-'])
+        && text.len() <= TAG_BYTES
+}
+
+fn is_digest(text: &str) -> bool {
+    text.split_once(':').is_some_and(|(algorithm, hex)| {
+        consists_of(algorithm, is_lower_or_digit)
+            && hex.len() >= DIGEST_DIGITS
+            && consists_of(hex, |c| c.is_ascii_hexdigit())
+    })
+}
+
+/// Whether the text is one or more words with a separator between each two.
+fn is_joined(text: &str, in_word: fn(char) -> bool, is_separator: fn(&str) -> bool) -> bool {
+    text.starts_with(in_word)
+        && text.ends_with(in_word)
+        && text.split(in_word).all(|gap| gap.is_empty() || is_separator(gap))
+}
+
+fn consists_of(text: &str, is_allowed: fn(char) -> bool) -> bool {
+    !text.is_empty() && text.chars().all(is_allowed)
+}
+
+fn is_dashes(text: &str) -> bool {
+    consists_of(text, |c| c == '-')
+}
+
+fn is_lower_or_digit(c: char) -> bool {
+    c.is_ascii_lowercase() || c.is_ascii_digit()
+}
+
+fn split_suffix(text: &str, separator: char) -> (&str, Option<&str>) {
+    text.split_once(separator).map_or((text, None), |(head, suffix)| (head, Some(suffix)))
 }
 
 /// The name with its registry. Without one it is Docker Hub's, as for Docker itself.
@@ -47,13 +88,14 @@ mod tests {
 
     #[test]
     fn a_name_is_no_option_and_no_file() {
-        for image in ["debian", "debian:12", "nvcr.io/nvidia/pytorch:24.07-py3", "localhost:5000/a/b@sha256:0f", "dir"]
+        let pinned = format!("localhost:5000/a/b:1@sha256:{}", "0f".repeat(32));
+        for image in ["debian", "docker:24", "nvcr.io/nvidia/pytorch:24.07-py3", "My-Host.lan/a__b/c--d.e:_V1", &pinned]
         {
             assert_eq!(fault(image), None, "{image}");
         }
-        for image in
-            ["", "-v/:/host", "/root", "dir:/root", "oci-archive:x.tar", "docker://debian", "a b", "a:", "a//b"]
-        {
+        let paths = ["/root", "dir:/root", "sif:/x.sif", "new:x/y", "sif:1/../x", "../x", "docker://debian"];
+        let malformed = ["", "-v/:/host", "a b", "a:", "a//b", "Debian", "a..b", "a:b:c", "a:-b", "a@sha256:0f", "é"];
+        for image in paths.into_iter().chain(malformed) {
             assert!(fault(image).is_some(), "{image}");
         }
         assert!(fault(&"a".repeat(BYTES + 1)).is_some());
