@@ -1,19 +1,33 @@
 //! Chooses the CPUs of each rank: the lease's count in each NUMA domain, those nearest to the rank's GPUs first. A
 //! simulated machine pins no CPUs.
+//!
+//! The hyperthreads of a core stay together. Two attempts share a core only if their NUMA domain has no idle one.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+
+use crate::discovery::cpulist::CpuList;
+
+const SYSFS: &str = "/sys/devices/system/cpu";
+
+/// The hyperthreads of one physical core.
+type Core = Vec<u32>;
 
 /// The CPUs of this machine by NUMA domain (in the order of the registration), and the attempts that use them.
 #[derive(Clone, Debug, Default)]
 pub struct Cpus {
-    by_numa: Vec<Vec<u32>>,
+    by_numa: Vec<Vec<Core>>,
     taken: BTreeMap<u64, Vec<u32>>,
 }
 
 impl Cpus {
     /// `by_numa` empty = pin nothing.
     pub fn new(by_numa: Vec<Vec<u32>>) -> Self {
-        Self { by_numa, taken: BTreeMap::new() }
+        Self::with_topology(&by_numa, Path::new(SYSFS))
+    }
+
+    fn with_topology(by_numa: &[Vec<u32>], sysfs: &Path) -> Self {
+        Self { by_numa: by_numa.iter().map(|cpus| cores(cpus, sysfs)).collect(), taken: BTreeMap::new() }
     }
 
     /// Records the CPUs of an attempt that was re-attached.
@@ -26,9 +40,11 @@ impl Cpus {
         let ranks = near.len();
         let used: BTreeSet<u32> = self.taken.values().flatten().copied().collect();
         let mut free: Vec<Vec<u32>> = Vec::new();
-        for (domain, cpus) in self.by_numa.iter().enumerate() {
+        for (domain, cores) in self.by_numa.iter().enumerate() {
             let count = wanted.get(domain).copied().unwrap_or(0) as usize;
-            free.push(cpus.iter().copied().filter(|cpu| !used.contains(cpu)).take(count).collect());
+            let mut cores: Vec<&Core> = cores.iter().collect();
+            cores.sort_by_key(|core| core.iter().any(|cpu| used.contains(cpu)));
+            free.push(cores.into_iter().flatten().copied().filter(|cpu| !used.contains(cpu)).take(count).collect());
         }
         let all: Vec<u32> = free.iter().flatten().copied().collect();
         let short = all.len() < wanted.iter().map(|count| *count as usize).sum();
@@ -50,6 +66,19 @@ impl Cpus {
     }
 }
 
+/// Groups CPUs by core. A CPU whose siblings are unknown counts as a core.
+fn cores(cpus: &[u32], sysfs: &Path) -> Vec<Core> {
+    let first_sibling = |cpu: u32| {
+        let list = std::fs::read_to_string(sysfs.join(format!("cpu{cpu}/topology/thread_siblings_list"))).ok()?;
+        CpuList::parse(&list).ok()?.ids().next()
+    };
+    let mut cores: BTreeMap<u32, Core> = BTreeMap::new();
+    for &cpu in cpus {
+        cores.entry(first_sibling(cpu).unwrap_or(cpu)).or_default().push(cpu);
+    }
+    cores.into_values().collect()
+}
+
 fn pick(free: &mut [Vec<u32>], count: usize, near: Option<usize>) -> Vec<u32> {
     let mut order: Vec<usize> = (0..free.len()).collect();
     order.sort_by_key(|domain| Some(*domain) != near);
@@ -66,7 +95,7 @@ mod tests {
     use super::*;
 
     fn cpus() -> Cpus {
-        Cpus::new(vec![vec![0, 1, 2, 3], vec![4, 5, 6, 7]])
+        Cpus::with_topology(&[vec![0, 1, 2, 3], vec![4, 5, 6, 7]], Path::new("/nonexistent"))
     }
 
     #[test]
@@ -89,5 +118,19 @@ mod tests {
     fn more_ranks_than_cpus_share_them() {
         let mut cpus = cpus();
         assert_eq!(cpus.take(1, &[1, 0], &[None, None]), vec![vec![0], vec![0]]);
+    }
+
+    #[test]
+    fn hyperthreads_of_a_core_stay_together() {
+        let sysfs = tempfile::tempdir().unwrap();
+        for cpu in 0..8 {
+            let dir = sysfs.path().join(format!("cpu{cpu}/topology"));
+            std::fs::create_dir_all(&dir).unwrap();
+            std::fs::write(dir.join("thread_siblings_list"), format!("{},{}\n", cpu % 4, cpu % 4 + 4)).unwrap();
+        }
+        let mut cpus = Cpus::with_topology(&[(0..8).collect()], sysfs.path());
+        assert_eq!(cpus.take(1, &[1], &[None]), [[0]]);
+        assert_eq!(cpus.take(2, &[4], &[None, None]), [[1, 5], [2, 6]]);
+        assert_eq!(cpus.take(3, &[3], &[None]), [[3, 7, 4]], "a core is shared last");
     }
 }
