@@ -13,5 +13,6 @@ mod lock;
 pub mod shim;
 #[cfg(test)]
 mod testing;
+pub mod user_rights;
 
 pub use agent::{Error, Left, Options, run};

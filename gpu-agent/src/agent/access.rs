@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::accounts::Accounts;
-use super::bystander::{ask, barrier, become_user};
+use super::bystander::{ask, barrier};
 use crate::shim::record::User;
+use crate::user_rights::with_rights_of;
 
 /// Time between two looks: a script that hardens the machine may close a directory at any time.
 const LOOK: Duration = Duration::from_secs(10);
@@ -37,7 +38,7 @@ impl Access {
     pub async fn look(&self) {
         let Some(user) = self.user.clone() else { return };
         let (name, attempts) = (user.name.clone(), self.attempts.clone());
-        let look = move || become_user(Some(&user)).ok().and_then(|()| barrier(&attempts).map(Path::to_owned));
+        let look = move || with_rights_of(Some(&user), || barrier(&attempts).map(Path::to_owned)).ok().flatten();
         // A file system that hangs is told elsewhere.
         let Some(barred) = ask(ANSWERS, look).await.found() else { return };
         let why = barred.map(|dir| {

@@ -2,9 +2,11 @@
 //! if the job names none), in a secure cluster `pass`, `script/` with a script that came with the job, and one directory
 //! for each rank, shared with its shim.
 //! [`super::retention`] decides how long they stay; `attempts/removed` has a line for each one that was removed, and
-//! `attempts/cas` tells older jobs of the cluster's present CA.
+//! `attempts/cas` tells older jobs of the cluster's present CA. An attempt that left nothing becomes one file (`packed`).
 //!
 //! Only the agent can change these directories, but for `work` and all below it: there a job may put links anywhere.
+
+mod packed;
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, Write};
@@ -22,6 +24,7 @@ use super::part::Rank;
 use super::retention::{Old, Why};
 use super::tree;
 use crate::shim::record::{self, Containment, Ended, User, is_damaged, is_gone, replace};
+use crate::user_rights::Credentials;
 
 const ATTEMPTS: &str = "attempts";
 const PART: &str = "part";
@@ -55,6 +58,9 @@ pub struct Kept {
     /// The PID namespace of the agent that began the attempt; empty as `user`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub pid_namespace: String,
+    /// What the job runs as. Releases up to 0.2.0 did not record it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub credentials: Option<Credentials>,
 }
 
 #[derive(Clone, Debug)]
@@ -102,7 +108,8 @@ impl Attempts {
         if !matches!(kept.containment, Containment::PidNamespace { .. }) {
             replace(&dir.join(record::PLACE), dir.display().to_string().as_bytes(), false)?;
         }
-        replace(&dir.join(PART), &serde_json::to_vec(kept)?, false)
+        let credentials = Some(user.map_or_else(Credentials::current, |user| Ok(user.into()))?);
+        replace(&dir.join(PART), &serde_json::to_vec(&Kept { credentials, ..kept.clone() })?, false)
     }
 
     /// Makes the file with the pass of the attempt's processes, which only their user can read.
@@ -165,16 +172,29 @@ impl Attempts {
     }
 
     pub fn kept(&self, token: u64) -> io::Result<Kept> {
-        Ok(serde_json::from_slice(&fs::read(self.dir(token).join(PART))?)?)
+        let bytes = match fs::read(self.dir(token).join(PART)) {
+            Err(error) if is_gone(&error) => fs::read(self.packed(token)),
+            read => read,
+        };
+        Ok(serde_json::from_slice(&bytes?)?)
     }
 
-    /// Tokens of all attempts that have a directory, ascending.
+    /// Whether the attempt has a directory or is packed.
+    pub fn exists(&self, token: u64) -> io::Result<bool> {
+        Ok(self.dir(token).try_exists()? || self.packed(token).try_exists()?)
+    }
+
+    /// Tokens of all attempts that exist, ascending.
     pub fn tokens(&self) -> io::Result<Vec<u64>> {
         let mut tokens = Vec::new();
         for entry in fs::read_dir(&self.root)? {
-            tokens.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u64>().ok()));
+            let name = PathBuf::from(entry?.file_name());
+            if name.extension().is_none_or(|extension| extension == record::PACKED) {
+                tokens.extend(name.file_stem().and_then(|stem| stem.to_str()?.parse::<u64>().ok()));
+            }
         }
         tokens.sort_unstable();
+        tokens.dedup();
         Ok(tokens)
     }
 
@@ -187,7 +207,8 @@ impl Attempts {
     /// Whether a shim of this attempt may be alive.
     pub fn may_run(&self, token: u64) -> bool {
         match fs::read_dir(self.dir(token)) {
-            Ok(entries) => entries.flatten().any(|entry| {
+            Ok(entries) => entries.into_iter().any(|entry| {
+                let Ok(entry) = entry else { return true };
                 let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
                 !is_file && entry.file_name() != WORK && is_held(&entry.path())
             }),
@@ -197,8 +218,8 @@ impl Attempts {
 
     /// What retention needs to know of an attempt that has ended.
     pub fn old(&self, token: u64) -> io::Result<Old> {
-        let dir = self.dir(token);
-        let made = fs::metadata(&dir)?.modified()?.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let modified = if self.is_packed(token) { UNIX_EPOCH } else { fs::metadata(self.dir(token))?.modified()? };
+        let made = modified.duration_since(UNIX_EPOCH).unwrap_or_default();
         let kept = self.kept(token).ok();
         let ends = self.ends(token, kept.as_ref()).map(|ended| ended.wall_ms);
         let ended_ms = ends.max().unwrap_or(0).max(u64::try_from(made.as_millis()).unwrap_or(0));
@@ -220,20 +241,23 @@ impl Attempts {
         names
     }
 
-    /// Bytes that the attempt holds on disk.
-    pub fn bytes(&self, token: u64) -> u64 {
-        tree::bytes(&self.dir(token))
+    /// What the attempt takes of the disk.
+    pub(super) fn usage(&self, token: u64) -> tree::Usage {
+        tree::usage(&[self.dir(token), self.packed(token)])
     }
 
     /// Bytes in the attempt's work directory alone.
     pub fn work_bytes(&self, token: u64) -> u64 {
-        tree::bytes(&self.work(token))
+        tree::usage(&[self.work(token)]).bytes
     }
 
     /// Adds lines `TOKEN MS WHY`, the newest last. Drops the older half once the file exceeds REMOVED_BYTES.
     pub fn note_removed(&self, tokens: &[u64], now_ms: u64, why: Why) -> io::Result<()> {
         let path = self.root.join(REMOVED);
-        let mut text = fs::read_to_string(&path).unwrap_or_default();
+        let mut text = match fs::read_to_string(&path) {
+            Err(error) if is_gone(&error) || is_damaged(&error) => String::new(),
+            read => read?,
+        };
         if text.len() > REMOVED_BYTES {
             let half = text.split_at(text.len() / 2).1;
             text = half.split_once('\n').map_or("", |(_, rest)| rest).to_owned();
@@ -266,7 +290,8 @@ impl Attempts {
     pub fn remove(&self, token: u64) -> io::Result<()> {
         // The work directory goes first, so that nothing of the job comes to lie beside the records.
         tree::remove(&self.work(token))?;
-        tree::remove(&self.dir(token))
+        tree::remove(&self.dir(token))?;
+        tree::remove(&self.packed(token))
     }
 }
 
@@ -283,6 +308,7 @@ impl Kept {
             containment,
             user: String::new(),
             pid_namespace: String::new(),
+            credentials: None,
         }
     }
 }

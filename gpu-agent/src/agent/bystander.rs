@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use rustix::fs::{Access, access};
+use rustix::fs::stat;
 use rustix::io::Errno;
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use tokio::sync::{Semaphore, oneshot};
@@ -51,7 +51,8 @@ pub async fn ask<T: Send + 'static>(patience: Duration, look: impl FnOnce() -> T
     }
 }
 
-/// Gives this thread the rights of the user, for good; the others keep theirs. `None` = it has them already.
+/// Makes a single-threaded helper process the user's, for good. `None` = it is already. The user can then signal it, so
+/// the agent's own threads use [`crate::user_rights`].
 pub fn become_user(user: Option<&User>) -> rustix::io::Result<()> {
     let Some(user) = user else { return Ok(()) };
     let groups: Vec<Gid> = user.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
@@ -65,7 +66,7 @@ pub fn become_user(user: Option<&User>) -> rustix::io::Result<()> {
 pub fn barrier(dir: &Path) -> Option<&Path> {
     let mut way: Vec<&Path> = dir.ancestors().collect();
     way.reverse();
-    way.into_iter().find(|dir| access(*dir, Access::EXEC_OK) == Err(Errno::ACCESS))
+    way.into_iter().find(|dir| matches!(stat(dir.join(".")), Err(Errno::ACCESS)))
 }
 
 #[cfg(test)]
@@ -93,8 +94,7 @@ mod tests {
             fs::set_permissions(&closed, Permissions::from_mode(mode)).unwrap();
             let (user, dir) = (user.clone(), dir.clone());
             let found = ask(Duration::from_secs(20), move || {
-                become_user(Some(&user)).unwrap();
-                barrier(&dir).map(Path::to_owned)
+                crate::user_rights::with_rights_of(Some(&user), || barrier(&dir).map(Path::to_owned)).unwrap()
             });
             assert_eq!(found.await.found().unwrap(), wanted, "{mode:o}");
             assert!(geteuid().is_root(), "this thread keeps its rights");

@@ -1,5 +1,5 @@
 //! The thread that looks after the agent's disk: it removes old output by the rules of [`super::retention`], records
-//! when and why, and reports a full disk.
+//! when and why, packs attempts that left nothing, and reports a full disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,10 +12,11 @@ use tokio::sync::Notify;
 
 use super::attempts::Attempts;
 use super::fence::keep_spare;
-use super::files::Files;
+use super::files::{Files, is_out_of_room};
 use super::launcher::Order;
 use super::logs::minute;
 use super::retention::{DAY_MS, Old, Why, aged, spare};
+use super::tree::Usage;
 use super::writer::Writer;
 use super::{Error, journals};
 use crate::clock::{boot_ms, wall_ms};
@@ -23,6 +24,10 @@ use crate::shim::space::{Lack, Space};
 
 /// Time between two checks of the disk.
 const EVERY: Duration = Duration::from_secs(10);
+/// How long after its end an attempt that left nothing keeps its directory.
+const PACK_AFTER_MS: u64 = 5 * 60 * 1_000;
+/// Most time spent on packing in one check.
+const PACK_BUDGET: Duration = Duration::from_secs(3);
 /// Bytes below which a job is not named as the one that filled the disk.
 const WORTH: u64 = 1 << 20;
 /// Longest path in a reason, in bytes; a whole reason has room for 512.
@@ -77,6 +82,8 @@ pub struct Caretaker {
     pub orders: Sender<Order>,
     files: Files,
     old: BTreeMap<u64, Old>,
+    /// Ended attempts that have not been considered for packing: the time of the end, and the token.
+    to_pack: BTreeSet<(u64, u64)>,
     writer: Writer,
     /// Whether this agent has written its own record into the directory.
     noted: bool,
@@ -142,6 +149,7 @@ impl Caretaker {
             orders,
             files,
             old: BTreeMap::new(),
+            to_pack: BTreeSet::new(),
             writer,
             noted: false,
             told: None,
@@ -174,6 +182,7 @@ impl Caretaker {
         match self.attempts.old(token) {
             Ok(old) => {
                 self.old.insert(token, old);
+                self.to_pack.insert((old.ended_ms, token));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => tracing::warn!(token, %error, "an attempt that is over can't be looked at, and stays"),
@@ -205,11 +214,14 @@ impl Caretaker {
             && let Some(running) = self.running()
         {
             self.remove(aged(&self.old, &running, now, keep_ms), now, Why::Age);
-            if let Some(bytes) = self.space().and_then(|space| space.to_free()) {
-                let enough = self.enough(bytes, &running, now, keep_ms);
+            if let Some(space) = self.space()
+                && let Some(bytes) = space.to_free()
+            {
+                let enough = self.enough(Usage { bytes, inodes: space.inodes_to_free() }, &running, now, keep_ms);
                 self.remove(enough, now, Why::Disk);
             }
         }
+        self.pack(now);
         if let Some(space) = self.space() {
             let before = self.disk.lacks();
             let lacks = space.lacks(before);
@@ -233,6 +245,27 @@ impl Caretaker {
         }
     }
 
+    /// Packs the attempts that are due, the oldest first.
+    fn pack(&mut self, now: u64) {
+        let due: Vec<(u64, u64)> = self.to_pack.range(..(now.saturating_sub(PACK_AFTER_MS), 0)).copied().collect();
+        if due.is_empty() {
+            return;
+        }
+        let Ok(occupied) = self.attempts.occupied() else { return };
+        let began = Instant::now();
+        for (ended_ms, token) in due.into_iter().take_while(|_| began.elapsed() < PACK_BUDGET) {
+            if !occupied.contains(&token) {
+                match self.attempts.pack(token) {
+                    Err(error) if is_out_of_room(&error) => return,
+                    Err(error) => tracing::warn!(token, %error, "an attempt was not packed, and keeps its directory"),
+                    Ok(()) => {}
+                }
+            }
+            self.to_pack.remove(&(ended_ms, token));
+            self.old.entry(token).and_modify(|old| old.bytes = None);
+        }
+    }
+
     /// Jobs with an attempt on this machine that has not ended; `None` = the launcher is gone.
     fn running(&self) -> Option<BTreeSet<u64>> {
         let (tell, answer) = channel();
@@ -251,13 +284,13 @@ impl Caretaker {
         let known = |token: u64| self.old.get(&token).and_then(|old| old.bytes);
         let held: Vec<(u64, u64)> = tokens
             .into_iter()
-            .map(|token| (known(token).unwrap_or_else(|| self.attempts.bytes(token)), token))
+            .map(|token| (known(token).unwrap_or_else(|| self.attempts.usage(token).bytes), token))
             .collect();
         for (bytes, token) in &held {
             self.old.entry(*token).and_modify(|old| old.bytes = Some(*bytes));
         }
         let Some((_, token)) = held.into_iter().max() else { return };
-        let bytes = self.attempts.bytes(token);
+        let bytes = self.attempts.usage(token).bytes;
         let is_over = self.old.contains_key(&token);
         self.old.entry(token).and_modify(|old| old.bytes = Some(bytes));
         let Some(old) = self.attempts.old(token).ok().filter(|_| bytes >= WORTH) else { return };
@@ -276,18 +309,20 @@ impl Caretaker {
         *self.disk.holder.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = holder;
     }
 
-    /// The first attempts that may be removed, as many as together hold `bytes`.
-    fn enough(&mut self, bytes: u64, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
+    /// The first attempts that may be removed, as many as together hold what is `missing`.
+    fn enough(&mut self, mut missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
         for token in spare(&self.old, running, now, keep_ms) {
             if let Some(old) = self.old.get_mut(&token).filter(|old| old.bytes.is_none()) {
-                old.bytes = Some(self.attempts.bytes(token));
+                old.bytes = Some(self.attempts.usage(token).bytes);
             }
         }
-        let mut held = 0;
         let mut enough = spare(&self.old, running, now, keep_ms);
         enough.retain(|token| {
-            let wanted = held < bytes;
-            held += self.old[token].bytes.unwrap_or(0);
+            let wanted = missing.bytes > 0 || missing.inodes > 0;
+            missing.bytes = missing.bytes.saturating_sub(self.old[token].bytes.unwrap_or(0));
+            if missing.inodes > 0 {
+                missing.inodes = missing.inodes.saturating_sub(self.attempts.usage(*token).inodes);
+            }
             wanted
         });
         enough

@@ -1,5 +1,6 @@
 //! Serves the files that jobs left in their attempts' work directories: only regular files strictly below such a
-//! directory, whatever links a job made there. Also tells replicas whether a job would find here what it needs.
+//! directory, whatever links a job made there, and only with the rights of the job's account. Also
+//! tells replicas whether a job would find here what it needs.
 
 use std::ffi::OsStr;
 use std::fs::{File, Metadata};
@@ -20,8 +21,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use trust::{Met, Role, Via};
 
+use super::attempts::Attempts;
 use super::logs::{Logs, missing};
 use super::tree::names;
+use crate::user_rights::{Credentials, with_rights_of};
 
 /// Largest piece of a file in one message.
 const PIECE: usize = 256 << 10;
@@ -29,6 +32,12 @@ const PIECE: usize = 256 << 10;
 const AHEAD: usize = 4;
 /// Lookups of a path whose names change meanwhile.
 const TRIES: usize = 8;
+/// The bits of a mode that are sent.
+const PERMISSIONS: u32 = 0o777;
+/// Characters of a path in an error message, which travels in a header of limited size.
+const SHOWN_CHARS: usize = 300;
+/// Opens for reading, without waiting for the other end of a pipe.
+const READ: OFlags = OFlags::RDONLY.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
 
 type Pieces = mpsc::Sender<Result<FilePiece, Status>>;
 
@@ -47,19 +56,7 @@ impl AgentFiles for Logs {
         let attempts = self.attempts.clone();
         let (pieces, stream) = mpsc::channel(AHEAD);
         tokio::task::spawn_blocking(move || {
-            let work = attempts.work(request.token);
-            let sent = match Below::open(&work) {
-                Ok(below) => send(&below, &request, &pieces),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    let is_here = attempts.dir(request.token).exists() && attempts.removed(request.token).is_none();
-                    Err(match is_here {
-                        true => error::refusal(reason::NOT_FOUND, "its files were deleted on this machine"),
-                        false => missing(&attempts, request.token),
-                    })
-                }
-                Err(error) => Err(Status::internal(format!("{}: {error}", work.display()))),
-            };
-            if let Err(status) = sent {
+            if let Err(status) = serve(&attempts, &request, &pieces) {
                 let _ = pieces.blocking_send(Err(status));
             }
         });
@@ -77,30 +74,103 @@ impl AgentFiles for Logs {
     }
 }
 
+fn serve(attempts: &Attempts, request: &FetchFilesRequest, pieces: &Pieces) -> Result<(), Status> {
+    let token = request.token;
+    let work = attempts.work(token);
+    let failed = |error: io::Error| Status::internal(format!("{}: {error}", work.display()));
+    let path = Path::new(OsStr::from_bytes(&request.path));
+    // The job may have printed an absolute path.
+    let path = path.strip_prefix(&work).unwrap_or(path);
+    let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
+    let below = match Below::open(&work) {
+        Ok(below) => below,
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
+        Err(_) if attempts.is_packed(token) => {
+            return if path.as_os_str().is_empty() { Ok(()) } else { Err(not_found(&path)) };
+        }
+        Err(_) if attempts.dir(token).exists() && attempts.removed(token).is_none() => {
+            return Err(error::refusal(reason::NOT_FOUND, "its files were deleted on this machine"));
+        }
+        Err(_) => return Err(missing(attempts, token)),
+    };
+    let user = match attempts.kept(token).ok().and_then(|kept| kept.credentials) {
+        Some(recorded) => recorded,
+        None => {
+            let owner = below.root.metadata().map_err(failed)?;
+            // Removal begins by making root the owner.
+            if attempts.removed(token).is_some() {
+                return Err(missing(attempts, token));
+            }
+            Credentials { uid: owner.uid(), gid: owner.gid(), groups: Vec::new() }
+        }
+    };
+    with_rights_of(Some(user), || send(&below, path, request.list, pieces)).map_err(failed)?
+}
+
+fn not_found(path: &Path) -> Status {
+    error::refusal(reason::NOT_FOUND, format!("there is no {} in the attempt's own directory", path.display()))
+}
+
 /// An attempt's work directory. No file outside it can be opened through this.
 struct Below {
-    root: OwnedFd,
-    dir: PathBuf,
-    /// The job's user.
-    owner: u32,
+    root: File,
+}
+
+/// What a name in the work directory stands for.
+enum Entry {
+    Directory {
+        mode: u32,
+        names: Vec<PathBuf>,
+    },
+    /// Without a handle if it is only listed.
+    File(Metadata, Option<File>),
+    /// A link that is not followed.
+    Link,
+    /// A pipe, a socket or a device.
+    Special,
 }
 
 impl Below {
     fn open(dir: &Path) -> io::Result<Self> {
-        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::RDONLY | OFlags::CLOEXEC;
-        let root = File::from(openat(CWD, dir, flags, Mode::empty())?);
-        let owner = root.metadata()?.uid();
-        Ok(Self { root: root.into(), dir: dir.to_owned(), owner })
+        let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::PATH | OFlags::CLOEXEC;
+        Ok(Self { root: openat(CWD, dir, flags, Mode::empty())?.into() })
     }
 
-    /// Whether this may be another user's file, to which the job has made a hard link.
-    fn may_be_foreign(&self, meta: &Metadata) -> bool {
-        !meta.is_dir() && meta.nlink() > 1 && meta.uid() != self.owner
+    /// Follows links.
+    fn target(&self, path: &Path, list: bool) -> io::Result<Entry> {
+        self.read(path, self.file(path, OFlags::PATH)?.metadata()?, list)
     }
 
-    /// Opens a file or directory. A pipe is opened without waiting for its other end.
-    fn file(&self, path: &Path) -> io::Result<File> {
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    /// Follows no link to a directory, which could form a loop.
+    fn child(&self, path: &Path, list: bool) -> io::Result<Entry> {
+        let meta = self.file(path, OFlags::PATH | OFlags::NOFOLLOW)?.metadata()?;
+        if !meta.is_symlink() {
+            return self.read(path, meta, list);
+        }
+        match self.file(path, OFlags::PATH).and_then(|target| target.metadata()) {
+            Ok(meta) if meta.is_file() => self.read(path, meta, list),
+            Ok(_) => Ok(Entry::Link),
+            Err(error) => match Errno::from_io_error(&error) {
+                Some(Errno::XDEV | Errno::LOOP | Errno::NOENT | Errno::NOTDIR) => Ok(Entry::Link),
+                _ => Err(error),
+            },
+        }
+    }
+
+    fn read(&self, path: &Path, meta: Metadata, list: bool) -> io::Result<Entry> {
+        if meta.is_dir() {
+            let names = names(self.file(path, READ | OFlags::DIRECTORY)?)?;
+            return Ok(Entry::Directory { mode: meta.mode() & PERMISSIONS, names });
+        }
+        let file = (meta.is_file() && !list).then(|| self.file(path, READ)).transpose()?;
+        // A running job may have replaced it meanwhile.
+        let meta = file.as_ref().map_or(Ok(meta), File::metadata)?;
+        Ok(if meta.is_file() { Entry::File(meta, file) } else { Entry::Special })
+    }
+
+    fn file(&self, path: &Path, flags: OFlags) -> io::Result<File> {
+        let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+        let flags = flags | OFlags::CLOEXEC;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
         for _ in 0..TRIES {
             match openat2(&self.root, path, flags, Mode::empty(), resolve) {
@@ -114,11 +184,11 @@ impl Below {
 
     /// For kernels without openat2: follows no links.
     fn by_components(&self, path: &Path, flags: OFlags) -> io::Result<File> {
-        let mut at: OwnedFd = self.root.try_clone()?;
+        let mut at: OwnedFd = self.root.try_clone()?.into();
         for component in path.components() {
             match component {
                 Component::Normal(name) => at = openat(&at, name, flags | OFlags::NOFOLLOW, Mode::empty())?,
-                Component::CurDir => {}
+                Component::CurDir => at = openat(&at, ".", flags, Mode::empty())?,
                 _ => return Err(Errno::XDEV.into()),
             }
         }
@@ -126,77 +196,77 @@ impl Below {
     }
 }
 
-fn send(below: &Below, request: &FetchFilesRequest, pieces: &Pieces) -> Result<(), Status> {
-    let asked = Path::new(OsStr::from_bytes(&request.path));
-    // The job may have printed an absolute path.
-    let asked = asked.strip_prefix(&below.dir).unwrap_or(asked);
-    let path = if asked.as_os_str().is_empty() { Path::new(".") } else { asked };
-    let shown = path.display();
-    let first = below.file(path).map_err(|error| match Errno::from_io_error(&error) {
-        Some(Errno::XDEV) => Status::invalid_argument(format!("{shown} is outside the attempt's own directory")),
-        Some(Errno::NOENT | Errno::NOTDIR) => {
-            error::refusal(reason::NOT_FOUND, format!("there is no {shown} in the attempt's own directory"))
-        }
-        _ => Status::internal(format!("{shown}: {error}")),
-    })?;
-    let mut waiting = vec![(path.components().filter(|part| *part != Component::CurDir).collect::<PathBuf>(), first)];
-    let is_one = waiting[0].1.metadata().is_ok_and(|meta| !meta.is_dir());
-    // False = the client is gone.
-    let leave_out = |path: &Path| {
-        let left_out = Bytes::copy_from_slice(path.as_os_str().as_bytes());
-        pieces.blocking_send(Ok(FilePiece { left_out, ..Default::default() })).is_ok()
-    };
-    while let Some((path, file)) = waiting.pop() {
-        let failed = |error: io::Error| Status::internal(format!("{}: {error}", path.display()));
-        let meta = file.metadata().map_err(failed)?;
-        if meta.is_dir() {
-            for (name, is_link) in names(&file).map_err(failed)? {
-                let inner = path.join(name);
-                match below.file(&inner) {
-                    // A link to a directory could form a loop.
-                    Ok(file) if !is_link || file.metadata().is_ok_and(|meta| !meta.is_dir()) => {
-                        waiting.push((inner, file));
-                    }
-                    _ if is_link && !leave_out(&inner) => return Ok(()),
-                    // It has vanished, or is left out.
-                    _ => {}
+/// Sends a file, or a directory with all below it, with one file open at a time. Entries that can't be read don't keep
+/// the others from being sent, and make the result an error.
+fn send(below: &Below, requested: PathBuf, list: bool, pieces: &Pieces) -> Result<(), Status> {
+    let mut waiting = vec![(requested, 0)];
+    // Of the directories above the current entry.
+    let mut modes = Vec::new();
+    let (mut first_failure, mut failures) = (None, 0);
+    while let Some((path, depth)) = waiting.pop().filter(|_| !pieces.is_closed()) {
+        modes.truncate(depth);
+        let is_requested = depth == 0;
+        let invalid = |what: &str| Status::invalid_argument(format!("{} {what}", path.display()));
+        let entry = if is_requested { below.target(&path, list) } else { below.child(&path, list) };
+        match entry {
+            Ok(Entry::Directory { mode, names }) => {
+                modes.push(mode);
+                waiting.extend(names.into_iter().map(|name| (path.join(name), depth + 1)));
+            }
+            Ok(Entry::File(meta, file)) => {
+                send_file(header(&path, &meta, &modes), file, pieces).map_err(|error| unreadable(&path, &error, 0))?;
+            }
+            Ok(Entry::Link) => {
+                let left_out = Bytes::copy_from_slice(path.as_os_str().as_bytes());
+                let _ = pieces.blocking_send(Ok(FilePiece { left_out, ..Default::default() }));
+            }
+            Ok(Entry::Special) if is_requested => return Err(invalid("is no regular file")),
+            Ok(Entry::Special) => {}
+            Err(error) => match Errno::from_io_error(&error) {
+                Some(Errno::XDEV) if is_requested => return Err(invalid("is outside the attempt's own directory")),
+                Some(Errno::NOENT | Errno::NOTDIR) if is_requested => return Err(not_found(&path)),
+                // A running job has deleted it.
+                Some(Errno::NOENT) => {}
+                _ => {
+                    failures += 1;
+                    first_failure.get_or_insert((path, error));
                 }
-            }
-        } else if !meta.is_file() {
-            if is_one {
-                return Err(Status::invalid_argument(format!("{shown} is no regular file")));
-            }
-        } else if below.may_be_foreign(&meta) {
-            if is_one {
-                return Err(Status::invalid_argument(format!("{shown} is a link to another user's file")));
-            }
-            if !leave_out(&path) {
-                return Ok(());
-            }
-        } else if !send_file(&path, &meta, file, request.list, pieces).map_err(failed)? {
-            return Ok(());
+            },
         }
     }
-    Ok(())
+    first_failure.map_or(Ok(()), |(path, error)| Err(unreadable(&path, &error, failures - 1)))
 }
 
-/// Sends the file up to its length when it was opened, since a job may still append. False = the client is gone.
-fn send_file(path: &Path, meta: &Metadata, file: File, list: bool, pieces: &Pieces) -> io::Result<bool> {
+fn unreadable(path: &Path, error: &io::Error, others: usize) -> Status {
+    let path: String = Path::new(".").join(path).to_string_lossy().chars().take(SHOWN_CHARS).collect();
+    let others = if others > 0 { format!(" and {others} more") } else { String::new() };
+    let message = format!("{path}{others} can't be read: {error}");
+    // Clients take PERMISSION_DENIED for an expired permit.
+    if error.kind() == io::ErrorKind::PermissionDenied {
+        Status::invalid_argument(message)
+    } else {
+        Status::internal(message)
+    }
+}
+
+fn header(path: &Path, meta: &Metadata, directory_modes: &[u32]) -> LeftFile {
     let modified = meta.mtime().saturating_mul(1_000).saturating_add(meta.mtime_nsec() / 1_000_000);
-    let head = LeftFile {
+    LeftFile {
         path: Bytes::copy_from_slice(path.as_os_str().as_bytes()),
         size: meta.len(),
         modified_unix_ms: u64::try_from(modified).unwrap_or(0),
         executable: meta.mode() & 0o100 != 0,
-    };
-    let send = |piece: FilePiece| pieces.blocking_send(Ok(piece)).is_ok();
-    if !send(FilePiece { file: Some(head), end: list, ..Default::default() }) {
-        return Ok(false);
+        mode: Some(meta.mode() & PERMISSIONS),
+        directory_modes: directory_modes.to_vec(),
     }
-    if list {
-        return Ok(true);
-    }
-    let mut left = meta.len();
+}
+
+/// Sends the file up to the size in its header, since a job may still append. Fails also if the client is gone.
+fn send_file(header: LeftFile, file: Option<File>, pieces: &Pieces) -> io::Result<()> {
+    let send = |piece| pieces.blocking_send(Ok(piece)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe));
+    let mut left = header.size;
+    send(FilePiece { file: Some(header), end: file.is_none(), ..Default::default() })?;
+    let Some(file) = file else { return Ok(()) };
     while left > 0 {
         let mut data = Vec::new();
         (&file).take(left.min(PIECE as u64)).read_to_end(&mut data)?;
@@ -204,11 +274,9 @@ fn send_file(path: &Path, meta: &Metadata, file: File, list: bool, pieces: &Piec
             return Err(io::Error::other("it became shorter while it was read: try again"));
         }
         left -= data.len() as u64;
-        if !send(FilePiece { data: data.into(), ..Default::default() }) {
-            return Ok(false);
-        }
+        send(FilePiece { data: data.into(), ..Default::default() })?;
     }
-    Ok(send(FilePiece { end: true, ..Default::default() }))
+    send(FilePiece { end: true, ..Default::default() })
 }
 
 #[cfg(test)]
@@ -228,7 +296,7 @@ mod tests {
         symlink("/proc/self/environ", work.join("absolute")).unwrap();
         symlink("out/model", work.join("newest")).unwrap();
         let below = Below::open(&work).unwrap();
-        let is_open = |path: &str| below.file(Path::new(path)).is_ok();
+        let is_open = |path: &str| below.file(Path::new(path), READ).is_ok();
         assert!(is_open("out/model") && is_open("newest") && is_open("out/../out/model"));
         for path in ["up", "absolute", "../part", "out/../../part", "/etc/hostname"] {
             assert!(!is_open(path), "{path}");
@@ -241,24 +309,10 @@ mod tests {
         assert_eq!(left_out, ["absolute", "loop", "up"], "links are not left out silently");
     }
 
-    #[test]
-    fn a_hard_link_to_another_users_file_is_not_followed() {
-        let root = tempfile::tempdir().unwrap();
-        let work = root.path().join("work");
-        std::fs::create_dir(&work).unwrap();
-        std::fs::write(work.join("one"), "").unwrap();
-        std::fs::write(root.path().join("outside"), "").unwrap();
-        std::fs::hard_link(root.path().join("outside"), work.join("two")).unwrap();
-        let below = Below::open(&work).unwrap();
-        assert_eq!(listed(&below).0, ["one", "two"], "both are of the job's user");
-        let (files, left_out) = listed(&Below { owner: below.owner + 1, ..below });
-        assert_eq!((files, left_out), (vec![Bytes::from("one")], vec![Bytes::from("two")]));
-    }
-
     /// The files that a client is sent, and what it is told to be left out.
     fn listed(below: &Below) -> (Vec<Bytes>, Vec<Bytes>) {
         let (pieces, mut sent) = mpsc::channel(99);
-        send(below, &FetchFilesRequest { list: true, ..Default::default() }, &pieces).unwrap();
+        send(below, PathBuf::new(), true, &pieces).unwrap();
         drop(pieces);
         let (mut files, mut left_out) = (Vec::new(), Vec::new());
         while let Some(piece) = sent.blocking_recv() {

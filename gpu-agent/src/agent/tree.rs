@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 
-use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, chownat, openat, renameat, unlinkat};
+use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, chownat, openat, renameat, unlinkat};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
@@ -34,33 +34,46 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// Bytes of allocated blocks, not file lengths.
-pub fn bytes(path: &Path) -> u64 {
-    bytes_at(CWD, path, DEPTH)
+/// What a tree takes of its file system.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Usage {
+    /// Of allocated blocks, not file lengths.
+    pub bytes: u64,
+    pub inodes: u64,
 }
 
-fn bytes_at(parent: BorrowedFd<'_>, name: &Path, depth: usize) -> u64 {
-    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let Ok(found) = openat(parent, name, flags, Mode::empty()).map(File::from) else { return 0 };
-    let Ok(meta) = found.metadata() else { return 0 };
-    let own = meta.blocks() * 512;
-    if !meta.is_dir() || depth == 0 {
-        return own;
+pub fn usage(paths: &[PathBuf]) -> Usage {
+    let mut total = Usage::default();
+    for path in paths {
+        add_usage(CWD, path, DEPTH, &mut total);
     }
-    let Ok(dir) = inside(&found) else { return own };
-    drop(found);
-    let names = names(&dir).unwrap_or_default();
-    own + names.iter().map(|(name, _)| bytes_at(dir.as_fd(), name, depth - 1)).sum::<u64>()
+    total
 }
 
-/// The names in a directory in reverse order, and which of them are links.
-pub fn names(dir: impl AsFd) -> io::Result<Vec<(PathBuf, bool)>> {
+fn add_usage(parent: BorrowedFd<'_>, name: &Path, depth: usize, total: &mut Usage) {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let Ok(found) = openat(parent, name, flags, Mode::empty()).map(File::from) else { return };
+    let Ok(meta) = found.metadata() else { return };
+    total.bytes += meta.blocks() * 512;
+    total.inodes += 1;
+    if !meta.is_dir() || depth == 0 {
+        return;
+    }
+    let Ok(dir) = inside(&found) else { return };
+    drop(found);
+    for name in names(&dir).unwrap_or_default() {
+        add_usage(dir.as_fd(), &name, depth - 1, total);
+    }
+}
+
+/// The names in a directory in reverse order.
+pub fn names(dir: impl AsFd) -> io::Result<Vec<PathBuf>> {
     let mut names = Vec::new();
     for entry in Dir::read_from(&dir)? {
         let entry = entry?;
         let name = PathBuf::from(OsString::from_vec(entry.file_name().to_bytes().to_vec()));
         if name.as_os_str() != "." && name.as_os_str() != ".." {
-            names.push((name, entry.file_type() == FileType::Symlink));
+            names.push(name);
         }
     }
     names.sort_unstable_by(|a, b| b.cmp(a));
@@ -79,12 +92,12 @@ pub fn remove(path: &Path) -> io::Result<()> {
     let (mut moved, mut before) = (0, None);
     while before != Some(moved) {
         before = Some(moved);
-        for (name, _) in names(&top)? {
+        for name in names(&top)? {
             if unlink(&top, &name)? {
                 continue;
             }
             let dir = open(&top, &name)?;
-            for (inner, _) in names(&dir)? {
+            for inner in names(&dir)? {
                 if !unlink(&dir, &inner)? {
                     move_up((&dir, &inner), &top, &mut moved)?;
                 }
@@ -167,14 +180,14 @@ mod tests {
         for name in ["a/b", "a"] {
             fs::set_permissions(left.join(name), Permissions::from_mode(0o500)).unwrap();
         }
-        assert!(bytes(&left) < 1 << 20, "links are not followed");
+        assert!(usage(std::slice::from_ref(&left)).bytes < 1 << 20, "links are not followed");
         let mut at = open(CWD, &left).unwrap();
         for _ in 0..5_000 {
             mkdirat(&at, ".1", Mode::RWXU).unwrap();
             at = open(&at, Path::new(".1")).unwrap();
         }
         drop(at);
-        bytes(&left);
+        usage(std::slice::from_ref(&left));
         remove(&left).unwrap();
         assert!(!left.exists() && other.join("file").exists());
         remove(&left).unwrap();

@@ -16,8 +16,9 @@ use std::process::Command;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
-use nix::unistd::{Gid, Uid, setegid, seteuid, setgroups};
-use rustix::fs::{Access, CWD, FlockOperation, Mode, OFlags, access, flock, mkdirat, open, openat};
+use rustix::fs::{
+    Access, CWD, FlockOperation, Mode, OFlags, ResolveFlags, access, flock, mkdirat, open, openat, openat2,
+};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use rustix::process::{chdir, fchdir, umask};
@@ -28,12 +29,15 @@ use rustix::thread::{
 
 use super::place;
 use super::record::{Inside, PROC, Pid, Spec, User};
+pub(super) use crate::user_rights::with_rights_of;
 
 /// Shown in every container: a rank reaches the same devices as without one, and its limits hold for them.
 pub const DEVICES: &str = "/dev";
 /// Directories of which an image has its own. A job that is submitted from one of them starts in the image's.
 const OF_IMAGES: [&str; 12] =
     ["/", "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/sbin", "/sys", "/usr", "/var"];
+/// Largest /etc/passwd of an image that is read.
+const PASSWD_BYTES: u64 = 16 << 20;
 
 /// Whether the container has the image's directory there, whatever the job's is.
 pub fn is_of_images(dir: &Path) -> bool {
@@ -232,19 +236,6 @@ fn of_job(spec: &Spec, inside: &Inside) -> Result<(Vec<Shown>, Option<String>), 
     Ok((shown, told))
 }
 
-/// Does `work` with the rights of the rank's user: it may reach what root can't, on a network file system, and nothing else.
-pub fn with_rights_of<T>(user: Option<&User>, work: impl FnOnce() -> T) -> io::Result<T> {
-    let Some(user) = user else { return Ok(work()) };
-    let groups: Vec<Gid> = user.groups.iter().map(|gid| Gid::from_raw(*gid)).collect();
-    setgroups(&groups)?;
-    setegid(Gid::from_raw(user.gid))?;
-    seteuid(Uid::from_raw(user.uid))?;
-    let done = work();
-    seteuid(Uid::from_raw(0))?;
-    setegid(Gid::from_raw(0))?;
-    Ok(done)
-}
-
 /// A file or directory of the machine that the container shows.
 struct Shown {
     file: File,
@@ -270,19 +261,20 @@ impl Shown {
     }
 
     fn attach(&self, user: Option<&User>) -> io::Result<()> {
-        let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH;
-        match move_mount(&self.file, "", CWD, &self.at, flags | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS) {
-            // Its place is in a directory that is shown already, where root may have no rights.
-            Err(Errno::NOENT | Errno::ACCESS) => {
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        // Root resolves the mount point only within the image. Beyond another mount are files of the machine.
+        let place = match openat2(CWD, &self.at, flags, Mode::empty(), ResolveFlags::NO_XDEV) {
+            Ok(place) => place,
+            Err(_) => {
                 let is_dir = self.file.metadata()?.is_dir();
-                let place = with_rights_of(user, || {
+                with_rights_of(user, || {
                     make_place(&self.at, is_dir, None)?;
-                    Ok::<_, io::Error>(open(&self.at, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
-                })??;
-                move_mount(&self.file, "", place, "", flags | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH)?;
+                    Ok::<_, io::Error>(open(&self.at, flags, Mode::empty())?)
+                })??
             }
-            attached => attached?,
-        }
+        };
+        let by_handles = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        move_mount(&self.file, "", place, "", by_handles)?;
         if self.read_only { self.close() } else { Ok(()) }
     }
 
@@ -339,7 +331,8 @@ fn add_account(user: &User) -> io::Result<()> {
     let flags = OFlags::RDWR | OFlags::APPEND | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut file = File::from(open(path, flags, Mode::empty())?);
     let mut known = String::new();
-    let is_images = file.metadata()?.dev() == fs::metadata("/")?.dev();
+    let meta = file.metadata()?;
+    let is_images = meta.is_file() && meta.len() <= PASSWD_BYTES && meta.dev() == fs::metadata("/")?.dev();
     if is_images && file.read_to_string(&mut known).is_ok() && !has_account(&known, *uid) {
         let end = if known.is_empty() || known.ends_with('\n') { "" } else { "\n" };
         writeln!(file, "{end}{name}:x:{uid}:{gid}::{}:{}", home.display(), shell.display())?;

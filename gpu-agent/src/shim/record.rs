@@ -1,6 +1,7 @@
 //! What the agent and the shim leave for each other on disk, in the directory of one rank: the order (`spec`), the
 //! watching process with the rank's control groups (`pid`), and how the rank ended (`exit`, synced and written atomically).
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
@@ -8,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::io::Errno;
 use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::control::Control;
@@ -29,6 +31,8 @@ pub const SWEPT: &str = "swept";
 pub const GO: &str = "go";
 pub const EXIT: &str = "exit";
 pub const LOG: &str = "log";
+/// Extension of the file that replaces the directory of an attempt that left no output and no files.
+pub const PACKED: &str = "packed";
 /// Extension of a file that is still being written.
 const FRESH: &str = "new";
 /// Room reserved for an exit record, in bytes: more than it needs.
@@ -344,6 +348,12 @@ pub struct Ended {
     pub left: Vec<String>,
 }
 
+/// The exit records in a [`PACKED`] file, by the name of each rank's directory.
+#[derive(Serialize, Deserialize)]
+pub struct PackedExits {
+    pub exits: BTreeMap<String, Ended>,
+}
+
 /// A rank's outcome that the disk refuses; its shim holds it in the control page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
@@ -510,7 +520,8 @@ pub fn reserve(dir: &Path) -> io::Result<()> {
 }
 
 impl Ended {
-    /// Writes into the reserved room, if there is any, and syncs.
+    /// Writes into the reserved room, if there is any, and syncs. The log is synced first, so that no result
+    /// survives a power cut without its output.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
         let path = dir.join(EXIT);
         let mut bytes = serde_json::to_vec(self)?;
@@ -520,17 +531,37 @@ impl Ended {
         options.write(true).create(true).truncate(false).mode(0o600);
         let file = options.open(fresh(&path))?;
         file.write_all_at(&bytes, 0)?;
+        super::output::sync_log(&dir.join(LOG));
         settle(&path, &file, true)
     }
 
     /// `None` = no exit record yet.
     pub fn read(dir: &Path) -> io::Result<Option<Self>> {
-        match fs::read(dir.join(EXIT)) {
-            Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
+        if let Some(ended) = read_json(&dir.join(EXIT))? {
+            return Ok(Some(ended));
         }
+        let Some((attempt, rank)) = dir.parent().zip(dir.file_name()) else { return Ok(None) };
+        let packed: Option<PackedExits> = read_json(&attempt.with_extension(PACKED))?;
+        Ok(packed.and_then(|mut packed| packed.exits.remove(rank.to_str()?)))
     }
+}
+
+/// `None` = there is no such file.
+fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    match fs::read(path) {
+        Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// The uid of a process, given as its directory in /proc. `None` if it is gone, or if its real, effective and saved uids
+/// differ, as in a setuid program.
+pub fn uid_of(process: &Path) -> Option<u32> {
+    let status = kernel_text::read(process.join("status")).ok()?;
+    let mut uids = status.lines().find_map(|line| line.strip_prefix("Uid:"))?.split_ascii_whitespace();
+    let real = uids.next()?;
+    uids.all(|uid| uid == real).then_some(real)?.parse().ok()
 }
 
 /// Writes a file whole or not at all, readable by the agent's user alone. `sync`: it also survives a power cut.

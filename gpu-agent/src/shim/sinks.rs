@@ -1,6 +1,6 @@
 //! Output for files of the user. The job never holds such a file itself, so it can't truncate it: it writes into a pipe,
 //! as it does for the log. The rank's process opens the file with its user's rights, and hands it over with the other end of
-//! the pipe; a thread of the shim copies from there.
+//! the pipe; a thread of the shim copies from there, and writes with the user's rights too.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -19,9 +19,10 @@ use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
-use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use super::output::{self, CHUNK, Log};
+use super::record::User;
+use crate::user_rights::with_rights_of;
 
 /// Longest name of a file that is told.
 const NAME: usize = 4 << 10;
@@ -45,7 +46,8 @@ pub fn hand_over(way: &OwnedFd, file: &File, path: &Path) -> io::Result<OwnedFd>
 
 /// A pipe of the rank, and the file for what comes out of it.
 struct Flow {
-    from: OwnedFd,
+    /// `None` once all writers have closed it.
+    from: Option<OwnedFd>,
     to: Target,
 }
 
@@ -73,13 +75,26 @@ impl Flow {
         }
         let (file, from) = (files.pop()?, files.pop()?);
         let name = String::from_utf8_lossy(&name[..length]).into_owned();
-        Some(Self { from, to: Target { file: file.into(), name, is_closed: false } })
+        Some(Self { from: Some(from), to: Target { file: file.into(), name, is_closed: false } })
     }
 }
 
 impl Target {
-    fn take(&mut self, data: &[u8], log: &mut Log) {
-        let (written, refused) = if self.is_closed { (0, None) } else { output::write_to(&mut self.file, data) };
+    /// Returns how many bytes were written, and why the rest was not.
+    fn write(&mut self, data: &[u8], user: Option<&User>) -> (usize, Option<io::Error>) {
+        with_rights_of(user, || output::write_to(&mut self.file, data)).unwrap_or_else(|error| (0, Some(error)))
+    }
+
+    /// Makes the output durable. Network file systems may report a failed write only now.
+    fn sync(&self, user: Option<&User>, log: &mut Log) {
+        let synced = with_rights_of(user, || output::sync(&self.file));
+        if let Err(error) | Ok(Err(error)) = synced {
+            log.take(format!("\n[ares: output may be missing from {}: {error}]\n", self.name).as_bytes());
+        }
+    }
+
+    fn take(&mut self, data: &[u8], user: Option<&User>, log: &mut Log) {
+        let (written, refused) = if self.is_closed { (0, None) } else { self.write(data, user) };
         if let Some(error) = refused {
             self.is_closed = true;
             let told = format!("\n[ares: output goes on here, since {} takes no more: {error}]\n", self.name);
@@ -93,38 +108,34 @@ impl Target {
 
 /// Copies what the rank writes for files of its user, until all its processes have closed the pipes, or `ends` is closed. What
 /// a file does not take goes to the log. `notes`: lines of Ares for the end of the file of errors, which comes last.
-pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>) {
-    keep_quotas();
+pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) {
     let mut flows: Vec<Flow> = iter::from_fn(|| Flow::receive(way)).collect();
-    let errors = flows.last().and_then(|flow| flow.to.file.try_clone().ok());
     let mut buffer = vec![0; CHUNK];
-    while !flows.is_empty() {
+    while flows.iter().any(|flow| flow.from.is_some()) {
         let mut fds = vec![PollFd::new(ends, PollFlags::IN)];
-        fds.extend(flows.iter().map(|flow| PollFd::new(&flow.from, PollFlags::IN)));
+        fds.extend(flows.iter().filter_map(|flow| flow.from.as_ref()).map(|from| PollFd::new(from, PollFlags::IN)));
         if !matches!(poll(&mut fds, None), Ok(_) | Err(Errno::INTR)) {
             std::thread::sleep(Duration::from_millis(10));
         }
         let is_over = !fds[0].revents().is_empty();
         drop(fds);
-        flows.retain_mut(|Flow { from, to }| !output::drain(from, &mut buffer, |data| to.take(data, &mut log)));
+        for Flow { from, to } in &mut flows {
+            from.take_if(|from| output::drain(from, &mut buffer, |data| to.take(data, user, &mut log)));
+        }
         if is_over {
             break;
         }
     }
-    log.close();
-    if let Some(mut errors) = errors {
+    if let Some(errors) = flows.last_mut() {
         for note in notes {
-            let _ = output::write_to(&mut errors, note.as_bytes());
+            // The log or the job's record says the same.
+            let _ = errors.to.write(note.as_bytes(), user);
         }
     }
-}
-
-/// Has the quotas of the files' user hold for this thread, which may be root's.
-fn keep_quotas() {
-    if let Ok(own) = capabilities(None) {
-        let effective = own.effective.difference(CapabilitySet::SYS_RESOURCE);
-        let _ = set_capabilities(None, CapabilitySets { effective, ..own });
+    for flow in &flows {
+        flow.to.sync(user, &mut log);
     }
+    log.close();
 }
 
 #[cfg(test)]
@@ -151,7 +162,7 @@ mod tests {
         drop(writers);
         let (ends, _over) = output::pipe(None).unwrap();
         let (_, notes) = std::sync::mpsc::channel();
-        copy(&ours, &ends, Log::open(&log, 0).unwrap(), &notes);
+        copy(&ours, &ends, Log::open(&log, 0).unwrap(), &notes, None);
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\n");
         let log = std::fs::read_to_string(&log).unwrap();
         assert!(log.starts_with("\n[ares: output goes on here, since /dev/full takes no more: "), "{log}");

@@ -72,6 +72,11 @@ impl Space {
         short.then(|| self.missing(COMFORTABLE).max(1))
     }
 
+    /// Inodes to free if the disk is short of them.
+    pub fn inodes_to_free(&self) -> u64 {
+        if self.lacks_files(SHORT.0) { self.files / 100 * COMFORTABLE.0 - self.free_files } else { 0 }
+    }
+
     /// What keeps the machine from new work. `before`: the last answer, so that it does not flap.
     pub fn lacks(&self, before: Option<Lack>) -> Option<Lack> {
         let times = |lack| if before == Some(lack) { 2 } else { 1 };

@@ -8,7 +8,12 @@ use crate::leader::{Leader, lease};
 use crate::site::{Site, is_root};
 use crate::tests;
 
-tests![a_script_runs_by_its_first_line, output_goes_to_files_of_the_user, a_job_can_not_empty_the_files_of_its_output,];
+tests![
+    a_script_runs_by_its_first_line,
+    output_goes_to_files_of_the_user,
+    a_job_can_not_empty_the_files_of_its_output,
+    output_is_written_without_the_capabilities_of_root
+];
 
 /// As another user if that can be.
 fn site() -> Site {
@@ -94,4 +99,20 @@ async fn a_job_can_not_empty_the_files_of_its_output() {
         assert_eq!(std::fs::read_to_string(&path).unwrap(), wanted);
     }
     assert_eq!(std::fs::read_to_string(format!("{stdout}.err")).unwrap(), "warn\n");
+}
+
+/// The kernel clears the setuid bit of a file when an unprivileged process writes to it.
+async fn output_is_written_without_the_capabilities_of_root() {
+    let leader = Leader::start().await;
+    let mut site = site();
+    site.start(&leader.addr);
+    let path = site.dir.path().join("shared.out");
+    std::fs::write(&path, "").unwrap();
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o4666)).unwrap();
+    let attached = Attached { stdout: path.display().to_string(), appends: true, ..Default::default() };
+    leader.set_body(body(631, &["echo", "out"], attached));
+    leader.grant("gpu1", lease(631), &[]);
+    leader.exits(631).await;
+    assert_eq!(std::fs::read_to_string(&path).unwrap(), "out\n");
+    assert_eq!(path.metadata().unwrap().mode() & 0o7777, 0o666);
 }

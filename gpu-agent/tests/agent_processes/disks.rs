@@ -4,8 +4,13 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
-use std::time::Duration;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 
+use gpu_agent::agent::attempts::Attempts;
+use gpu_agent::agent::retention::DAY_MS;
+use gpu_agent::clock::wall_ms;
 use gpu_agent::shim::contain::descendants;
 use gpu_agent::shim::record::{Cause, Ended, Outcome};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -14,7 +19,8 @@ use rustix::fs::{OFlags, fcntl_setfl};
 
 use crate::basics::say;
 use crate::leader::{Leader, lease, said};
-use crate::site::{Site, signal, until, with_argument, word};
+use crate::left::fetch;
+use crate::site::{Site, follow, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -28,6 +34,9 @@ tests![
     an_agent_starts_on_a_full_disk,
     scripts_run_from_a_disk_that_allows_no_programs,
     a_job_does_not_start_where_its_mount_is_gone_or_read_only,
+    output_is_on_disk_before_the_result,
+    missing_inodes_are_freed_at_once,
+    an_attempt_that_left_nothing_takes_one_inode,
 ];
 
 const REQUEST_BYTES: usize = 1 << 20;
@@ -314,4 +323,111 @@ async fn a_job_does_not_start_where_its_mount_is_gone_or_read_only() {
     leader.state().elsewhere = false;
     let failed = refused(&leader, body(343)).await;
     assert!(failed.lacks.is_some() && failed.why == format!("{cwd} is not mounted on n1"), "{failed:?}");
+}
+
+/// A mounted image of an ext4 file system that commits only when asked to.
+fn mount_image(image: &Path) -> Option<Small> {
+    let dir = tempfile::tempdir().unwrap();
+    let mounted = Command::new("mount").args(["-o", "loop,commit=600"]).arg(image).arg(dir.path()).status();
+    mounted.ok()?.success().then(|| Small(dir))
+}
+
+/// A copy of the block device holds what a power cut would leave.
+async fn output_is_on_disk_before_the_result() {
+    let images = tempfile::tempdir().unwrap();
+    let (image, copy) = (images.path().join("disk"), images.path().join("copy"));
+    File::create(&image).unwrap().set_len(16 << 20).unwrap();
+    let is_made =
+        is_root() && Command::new("mkfs.ext4").arg("-q").arg(&image).status().is_ok_and(|made| made.success());
+    let Some(disk) = is_made.then(|| mount_image(&image)).flatten() else {
+        return eprintln!("SKIPPED: output_is_on_disk_before_the_result: needs root, mkfs.ext4 and loop devices");
+    };
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1").within(disk.0.path());
+    site.start(&leader.addr);
+    let stderr = disk.0.path().join("errors").display().to_string();
+    let attached = Some(Attached { stderr, appends: true, ..Default::default() });
+    let argv = ["sh", "-c", "echo accuracy; echo warning >&2"].map(str::to_owned).to_vec();
+    leader.set_body(JobBody { job_id: 351, argv, attached, ..Default::default() });
+    leader.grant("n1", lease(351), &[]);
+    leader.exits(351).await;
+    site.kill_agent();
+    std::fs::copy(&image, &copy).unwrap();
+    let rebooted = mount_image(&copy).unwrap();
+    let read = |path: &Path| std::fs::read_to_string(rebooted.0.path().join(path)).unwrap();
+    let log = read(site.rank_dir(351, 0).join("log").strip_prefix(disk.0.path()).unwrap());
+    assert!(log.ends_with("accuracy\n"), "{log:?}");
+    assert_eq!(read(Path::new("errors")), "warning\n");
+}
+
+/// Runs each script as an attempt, stops the agent, and makes it look as if two days had passed.
+async fn run_two_days_ago(site: &mut Site, leader: &Leader, scripts: &[(u64, &str)]) {
+    site.start(&leader.addr);
+    for (token, script) in scripts {
+        leader.grant("n1", lease(*token), &["sh", "-c", script]);
+        leader.exits(*token).await;
+    }
+    let clock = site.dir.path().join("clock");
+    let has_forgotten = |fence: Vec<u8>| !String::from_utf8_lossy(&fence).contains("job_id");
+    until("the ends are settled", || {
+        clock.exists() && std::fs::read(site.dir.path().join("fence")).is_ok_and(has_forgotten)
+    })
+    .await;
+    site.kill_agent();
+    let mut steady: serde_json::Value = serde_json::from_slice(&std::fs::read(&clock).unwrap()).unwrap();
+    steady["for_ms"] = (2 * DAY_MS).into();
+    std::fs::write(clock, steady.to_string()).unwrap();
+    let then = wall_ms() - 2 * DAY_MS;
+    for (token, _) in scripts {
+        let dir = site.rank_dir(*token, 0);
+        Ended { wall_ms: then, ..Ended::read(&dir).unwrap().unwrap() }.write(&dir).unwrap();
+        File::open(dir.parent().unwrap()).unwrap().set_modified(UNIX_EPOCH + Duration::from_millis(then)).unwrap();
+    }
+}
+
+async fn missing_inodes_are_freed_at_once() {
+    let Some(small) = Small::with("size=64m,nr_inodes=600", "missing_inodes_are_freed_at_once") else { return };
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1").within(small.0.path());
+    let scripts: Vec<(u64, &str)> = (361..=372).map(|token| (token, "echo done")).collect();
+    run_two_days_ago(&mut site, &leader, &scripts).await;
+    let free = || rustix::fs::statvfs(small.0.path()).unwrap().f_favail;
+    for number in 12..free() {
+        File::create(small.0.path().join(number.to_string())).unwrap();
+    }
+    site.start(&leader.addr);
+    until("a tenth of the inodes is free", || free() >= 60).await;
+    let attempts = Attempts::open(site.dir.path()).unwrap();
+    assert!(attempts.removed(361).is_some());
+    assert_eq!(attempts.removed(361), attempts.removed(364), "they went in one round");
+    assert_eq!(attempts.removed(372), None, "no more than necessary");
+}
+
+async fn an_attempt_that_left_nothing_takes_one_inode() {
+    let leader = Leader::start().await;
+    let mut site = Site::new("n1");
+    let scripts = [(381, "echo done"), (382, "touch model"), (383, "true"), (384, "exit 3")];
+    run_two_days_ago(&mut site, &leader, &scripts).await;
+    let attempts = Attempts::open(site.dir.path()).unwrap();
+    // Each test has a process of its own.
+    std::env::set_current_dir(attempts.work(383)).unwrap();
+    site.start(&leader.addr);
+    leader.registered(2).await;
+    until("the empty attempt is packed", || !attempts.dir(384).exists()).await;
+    assert_eq!(scripts.map(|(token, _)| attempts.is_packed(token)), [false, false, false, true]);
+
+    site.kill_agent();
+    site.start(&leader.addr);
+    let registered = leader.registered(3).await;
+    let finished = registered.finished.iter().find(|part| part.token == 384).expect("its result is still reported");
+    assert_eq!(finished.exits[0].exit.as_ref().unwrap().code, 3);
+    let address = registered.machine.unwrap().address;
+    assert_eq!(follow(&address, 384, 0).await, "");
+    assert!(fetch(&address, 384, "", true).await.unwrap().is_empty());
+
+    // Stands for an attempt that is too old for the agent to hold in memory.
+    std::fs::copy(attempts.root().join("384.packed"), attempts.root().join("385.packed")).unwrap();
+    leader.grant("n1", lease(385), &["true"]);
+    leader.failure(385).await;
+    assert!(!attempts.dir(385).exists(), "no attempt starts twice");
 }
