@@ -256,7 +256,7 @@ impl Launcher {
 
     /// Enters an attempt into the fence, if it may start here.
     fn note(&mut self, lease: &v1::DesiredLease) -> Result<(), Fault> {
-        if self.attempts.dir(lease.token).try_exists().map_err(Fault::node("attempts' directory"))? {
+        if self.attempts.exists(lease.token).map_err(Fault::node("attempts' directory"))? {
             return Err(Fault { node: true, why: Refusal::StartedBefore { token: lease.token }.to_string() });
         }
         self.fence.check(lease.token, &lease.gpu_uuids).map_err(|why| Fault { node: true, why: why.to_string() })?;

@@ -189,7 +189,9 @@ impl AgentLogs for Logs {
         {
             return Err(error::refusal(reason::NOT_FOUND, removed(at, why)));
         }
-        appear(&dir, &request).await?;
+        if !block_in_place(|| self.attempts.is_packed(request.token)) {
+            appear(&dir, &request).await?;
+        }
         let left = self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
         // What is there now is sent whole. A follower goes on with another permit.
         let left = if request.follow { left } else { Duration::MAX };
@@ -227,7 +229,8 @@ impl Logs {
 
 /// The refusal for an attempt of which nothing is here.
 pub fn missing(attempts: &Attempts, token: u64) -> Status {
-    let unknown = || format!("attempt {token} never started on this machine");
+    let state = if attempts.is_packed(token) { "has ended" } else { "never started" };
+    let unknown = || format!("attempt {token} {state} on this machine");
     let why = attempts.removed(token).map_or_else(unknown, |(at, why)| removed(at, why));
     error::refusal(reason::NOT_FOUND, why)
 }

@@ -311,7 +311,9 @@ impl Shim {
         if let Some(way) = way {
             let log = Log::open(&self.dir.join(record::LOG), self.spec.output_limit)?;
             let (note, notes) = channel();
-            self.files = Some((Output::run(log, move |ends, log| sinks::copy(&way, ends, log, &notes))?, note));
+            let user = self.spec.user.clone();
+            let output = Output::run(log, move |ends, log| sinks::copy(&way, ends, log, &notes, user.as_ref()))?;
+            self.files = Some((output, note));
         }
         Ok(())
     }
@@ -398,7 +400,9 @@ impl Shim {
             };
             let _ = note.send(last_line.clone().unwrap_or_default() + cut_short);
             drop(note);
-            files.finish(OUTPUT_ENDS);
+            if !files.finish(OUTPUT_ENDS) {
+                self.note("\n[ares: output may be missing from the job's output file: writing it timed out]\n");
+            }
         }
         if let Some(output) = self.output.take() {
             output.finish(OUTPUT_ENDS);
