@@ -2,19 +2,23 @@
 //! cluster was made anew, while its shims run on until their leases end. Such a GPU is not offered until then.
 //!
 //! A shim's command line names its directory and its GPUs: the kernel shows it to every user, and drops it with the
-//! process.
+//! process. Any user can choose a command line, so it counts only if the process runs Ares under a trusted uid: that
+//! of root, of this agent, or of the owner of its directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use proto::v1;
+use rustix::process::geteuid;
 use tokio::sync::Notify;
 
 use super::attempts::kept_in;
-use crate::shim::record::PROC;
+use crate::shim::record::{PROC, uid_of};
 use crate::shim::{COPIES, OWN};
 
 /// Time between two checks.
@@ -103,7 +107,7 @@ impl Neighbour {
 
 fn neighbours(proc: &Path, own: &Path, name: &str) -> Vec<Neighbour> {
     let mut found: BTreeMap<PathBuf, Neighbour> = BTreeMap::new();
-    for Shim { pid, dir, gpus } in shims(proc, name).into_iter().filter(|shim| !shim.dir.starts_with(own)) {
+    for Shim { pid, dir, gpus } in shims(proc, own, name).into_iter().filter(|shim| !shim.dir.starts_with(own)) {
         let gpus = gpus.or_else(|| kept_in(&dir).ok().map(|kept| kept.live.gpus));
         let neighbour = Neighbour { dir: dir.clone(), shims: BTreeSet::new(), gpus };
         found.entry(dir).or_insert(neighbour).shims.insert(pid);
@@ -113,7 +117,7 @@ fn neighbours(proc: &Path, own: &Path, name: &str) -> Vec<Neighbour> {
 
 /// Attempts of this agent whose shims are alive, whatever its directory `own` says of them, with their GPUs.
 pub fn alive_in(own: &Path, shim: &Path) -> BTreeMap<u64, Vec<String>> {
-    let all = shims(Path::new(PROC), &name_of(shim)).into_iter().filter(|shim| shim.dir.starts_with(own));
+    let all = shims(Path::new(PROC), own, &name_of(shim)).into_iter().filter(|shim| shim.dir.starts_with(own));
     let token = |shim: &Shim| shim.dir.file_name()?.to_str()?.parse().ok();
     all.filter_map(|shim| Some((token(&shim)?, shim.gpus.unwrap_or_default()))).collect()
 }
@@ -127,15 +131,40 @@ struct Shim {
 }
 
 /// `name`: that of the processes.
-fn shims(proc: &Path, name: &str) -> Vec<Shim> {
+fn shims(proc: &Path, own: &Path, name: &str) -> Vec<Shim> {
+    let is_trusted =
+        |uid: u32| uid == 0 || uid == geteuid().as_raw() || own.metadata().is_ok_and(|dir| dir.uid() == uid);
     let shim = |process: fs::DirEntry| {
         let pid = process.file_name().to_str()?.parse().ok()?;
         // Reading the command line of a process that hangs in the kernel may hang as well, so only shims are read.
         fs::read_to_string(process.path().join("comm")).ok().filter(|comm| comm.trim_end() == name)?;
+        if !is_trusted(uid_of(&process.path())?) || !runs_ares(&process.path()) {
+            return None;
+        }
         let (dir, gpus) = attempt(&fs::read(process.path().join("cmdline")).ok()?)?;
         Some(Shim { pid, dir, gpus })
     };
     fs::read_dir(proc).into_iter().flatten().flatten().filter_map(shim).collect()
+}
+
+/// Whether a process executes this program or another release of it. The uid alone does not tell: sudo becomes root
+/// with its caller's command line. Files are compared by name, since an upgrade replaces them.
+fn runs_ares(process: &Path) -> bool {
+    const SETUID: u32 = 0o4000;
+    let name = |exe: &Path| {
+        let target = fs::read_link(exe)?;
+        let name = target.file_name().unwrap_or_default().to_string_lossy();
+        Ok::<_, io::Error>(name.trim_end_matches(" (deleted)").trim_start_matches("memfd:").to_owned())
+    };
+    let exe = process.join("exe");
+    match name(&exe) {
+        Ok(theirs) => {
+            let is_named_so = theirs.starts_with("ares") || name(Path::new(OWN)).is_ok_and(|ours| ours == theirs);
+            is_named_so && !exe.metadata().is_ok_and(|file| file.mode() & SETUID != 0)
+        }
+        // An unprivileged agent can't see the executables of root's shims, and must still keep off their GPUs.
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
+    }
 }
 
 /// The name of a shim's processes.
@@ -181,9 +210,19 @@ mod tests {
     #[test]
     fn only_jobs_on_this_agents_gpus_are_told() {
         let proc = tempfile::tempdir().unwrap();
-        for (pid, gpus) in [("11", "GPU-a,GPU-b"), ("12", "GPU-of-a-simulated-machine"), ("13", "none")] {
+        for (pid, gpus, uids, exe) in [
+            ("11", "GPU-a,GPU-b", "0 0 0 0", "/opt/ares (deleted)"),
+            ("12", "GPU-of-a-simulated-machine", "0 0 0 0", "/opt/ares"),
+            ("13", "none", "0 0 0 0", "/opt/ares"),
+            // These are not shims.
+            ("14", "GPU-c", "54321 54321 54321 54321", "/opt/ares"),
+            ("15", "GPU-c", "0 54321 0 54321", "/opt/ares"),
+            ("16", "GPU-c", "0 0 0 0", "/opt/other"),
+        ] {
             let process = proc.path().join(pid);
             fs::create_dir(&process).unwrap();
+            fs::write(process.join("status"), format!("Uid:\t{uids}\n")).unwrap();
+            std::os::unix::fs::symlink(exe, process.join("exe")).unwrap();
             fs::write(process.join("comm"), "ares\n").unwrap();
             fs::write(process.join("cmdline"), format!("ares\0shim\0/other/attempts/{pid}/0\0{gpus}\0")).unwrap();
         }

@@ -21,6 +21,7 @@ tests![
     an_agent_ends_what_the_one_before_it_left,
     a_container_ends_with_its_last_rank_when_no_agent_comes_back,
     a_step_is_in_the_container_of_its_rank,
+    a_mount_point_on_the_machine_is_resolved_as_the_user,
     a_job_of_podman_keeps_its_user_its_limits_and_its_grace,
 ];
 
@@ -150,6 +151,7 @@ async fn an_image_that_there_is_not_is_told_from_a_fault_of_the_network() {
     labelled(&leader).await;
     let no_source = v1::Mount { source: "/no/such/place".into(), target: "/data".into(), read_only: false };
     for (wrong, told) in [
+        (body(930, "sif:/no/such.sif", "true"), "may mean a file"),
         (body(903, "r.example/missing:1", "true"), "image r.example/missing:1 can't be pulled"),
         (
             v1::JobBody { workdir: "/no/such/dir".into(), ..body(904, "r.example/any", "true") },
@@ -187,16 +189,16 @@ async fn a_pull_is_told_and_ends_with_its_attempt() {
     }
     leader.grant("n1", lease(908), &[]);
     until_fetching(&leader, 908).await;
-    until("it is pulled", || !with_argument("r.example/late").is_empty()).await;
+    until("it is pulled", || !with_argument("docker://r.example/late").is_empty()).await;
     // Other jobs run meanwhile.
     leader.grant("n1", lease(910), &["true"]);
     leader.exits(910).await;
     leader.change("n1", |leases| leases.retain(|lease| lease.token != 908));
-    until("nothing pulls any more", || with_argument("r.example/late").is_empty()).await;
+    until("nothing pulls any more", || with_argument("docker://r.example/late").is_empty()).await;
     assert!(!site.rank_dir(908, 0).exists(), "it never started");
 
     leader.grant("n1", lease(909), &[]);
-    until("it is pulled again", || !with_argument("r.example/late").is_empty()).await;
+    until("it is pulled again", || !with_argument("docker://r.example/late").is_empty()).await;
     fs::write(stand.path("come"), "").unwrap();
     leader.exits(909).await;
     assert_eq!(site.log(909, 0), "ran\n");
@@ -284,6 +286,33 @@ async fn a_step_is_in_the_container_of_its_rank() {
     until("its container is over", || stand.containers() == 0).await;
 }
 
+async fn a_mount_point_on_the_machine_is_resolved_as_the_user() {
+    let Some(stand) = Stand::new("a_mount_point_on_the_machine_is_resolved_as_the_user") else { return };
+    let leader = Leader::start().await;
+    let mut site = stand.site().and(&["as=nobody"]);
+    site.start(&leader.addr);
+    labelled(&leader).await;
+    let data = site.dir.path().join("data");
+    for (name, mode) in
+        [("open/inner", 0o755), ("open", 0o755), ("closed/inner", 0o755), ("closed", 0o700), ("", 0o755)]
+    {
+        fs::create_dir_all(data.join(name)).unwrap();
+        fs::set_permissions(data.join(name), fs::Permissions::from_mode(mode)).unwrap();
+    }
+    let mount =
+        |target: &str| v1::Mount { source: data.display().to_string(), target: target.into(), read_only: false };
+    for (token, target) in [(931, "/data/open/inner"), (932, "/data/closed/inner")] {
+        let mounts = vec![mount("/data"), mount(target)];
+        leader.set_body(v1::JobBody { mounts, ..body(token, "r.example/any", "ls /data/open/inner") });
+        leader.grant("n1", lease(token), &[]);
+    }
+    leader.exits(931).await;
+    assert_eq!(site.log(931, 0), "closed\nopen\n");
+    let failure = leader.failure(932).await;
+    assert!(!failure.node_fault && failure.why.contains("mount at /data/closed/inner"), "{failure:?}");
+    until("the containers are over", || stand.containers() == 0).await;
+}
+
 /// An image with a static busybox, in podman's own store.
 struct Image(String);
 
@@ -295,7 +324,7 @@ impl Image {
             cp "$(command -v busybox)" root/bin/busybox
             for name in sh id cat head tail sleep; do ln -s busybox root/bin/$name; done
             echo 'root:x:0:0::/:/bin/sh' > root/etc/passwd
-            tar -C root -cf image.tar . && podman import --change 'ENV OF_IMAGE=yes' image.tar "$2"
+            tar -C root -cf image.tar . && podman import --change 'ENV OF_IMAGE=yes' --change 'USER 4321' image.tar "$2"
             for options in '' --cgroup-manager=cgroupfs '--runtime=runc --cgroup-manager=cgroupfs'; do
                 podman $options run --rm --network=host --ulimit=nofile=1024:1024 --ulimit=nproc=1024:1024 "$2" sh -c : && exit
             done; exit 1"#;

@@ -1,12 +1,18 @@
 //! Agents of one machine with directories of their own.
 
+use std::process::{Command, Stdio};
+
 use proto::v1::DesiredLease;
 
 use crate::leader::{Leader, lease};
 use crate::site::{Site, signal, with_argument, word};
 use crate::tests;
 
-tests![a_gpu_of_an_earlier_directorys_job_is_not_offered, simulated_gpus_are_used_side_by_side];
+tests![
+    a_gpu_of_an_earlier_directorys_job_is_not_offered,
+    simulated_gpus_are_used_side_by_side,
+    a_command_line_does_not_make_a_shim
+];
 
 /// Two agents that find the same GPUs, which no concurrent test has.
 fn twins(extra: &[&str]) -> (Site, Site) {
@@ -55,4 +61,23 @@ async fn simulated_gpus_are_used_side_by_side() {
     other.start(&leader.addr);
     let offered = leader.registered(1).await.machine.unwrap().gpus;
     assert!(offered.iter().all(|gpu| gpu.health == "OK"), "{offered:?}");
+}
+
+async fn a_command_line_does_not_make_a_shim() {
+    let (mut site, other) = twins(&["exclusive"]);
+    let leader = Leader::start().await;
+    site.start(&leader.addr);
+    let gpus = leader.registered(1).await.machine.unwrap().gpus;
+    site.kill_agent();
+    let program = other.dir.path().join("exe");
+    std::os::unix::fs::symlink("/bin/sh", &program).unwrap();
+    let mut command = Command::new(program);
+    command.args(["-c", "read line", "shim"]).arg(other.rank_dir(603, 0)).arg(&gpus[0].uuid);
+    let mut lookalike = command.stdin(Stdio::piped()).spawn().unwrap();
+    let leader = Leader::start().await;
+    site.start(&leader.addr);
+    let offered = leader.registered(1).await.machine.unwrap().gpus;
+    // Closes its input.
+    lookalike.wait().unwrap();
+    assert_eq!(offered[0].health, "OK");
 }

@@ -19,7 +19,10 @@ pivot_root . old && umount -l old && exec -a /.ares-holder /.ares-holder "$3" "$
 
 case "$1 $2" in
 "image inspect") [ -e "$(image "$last")" ] && echo 7 ;;
+"container inspect") cat "$here/containers/$last" ;;
 "pull --quiet")
+    [[ $last == docker://* ]] || { echo "the transport is left open: $last" >&2; exit 125; }
+    last=${last#docker://}
     echo "$last" >> "$here/pulls"
     case "$last" in
     */missing*) echo "Error: reading manifest: manifest unknown" >&2; exit 125 ;;

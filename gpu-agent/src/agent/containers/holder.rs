@@ -2,16 +2,21 @@
 //!
 //! It waits for the lock of a file, and ends once it has that. The agent that made the container shares the lock with the shims of
 //! its ranks. So a holder never outlives all of these, however they end and whatever becomes of the agent's directory.
+//!
+//! Ranks enter the holder's namespaces as root. So its PID comes from the engine, and its uid and executable are checked.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use rustix::process::geteuid;
+
+use crate::shim::contain::descendants;
 use crate::shim::inside::share;
-use crate::shim::record::Pid;
+use crate::shim::record::{PROC, Pid, uid_of};
 
 /// Where a container has the program. It is also the program's name among processes, before the container's.
 pub const PLACE: &str = "/.ares-holder";
@@ -38,7 +43,6 @@ pub fn write(path: &Path) -> io::Result<()> {
 
 /// Makes the file of a holder's lock, and holds that.
 pub fn keep(path: &Path) -> io::Result<File> {
-    // The holder has the account that the image names.
     File::create(path)?.set_permissions(Permissions::from_mode(0o644))?;
     share(path)
 }
@@ -95,37 +99,41 @@ fn code() -> (u16, Vec<u8>) {
     (62, steps.concat())
 }
 
-/// The holder of the container with this name.
-pub fn find(name: &str) -> Option<Pid> {
-    holders().find(|(_, held)| held == name).and_then(|(number, _)| Pid::of(number).ok())
+/// The holder of the named container: the process that the engine started, or a descendant if that is a supervisor.
+pub fn under(started: i32, name: &str) -> Option<Pid> {
+    let named = |number| identify(number).filter(|(_, held)| held == name).map(|(holder, _)| holder);
+    named(started).or_else(|| descendants(started).into_iter().find_map(named))
 }
 
-/// The same, a moment later if need be: a program may have started its process before that becomes the holder.
-pub fn begun(name: &str) -> Option<Pid> {
+/// The same, a moment later if need be: an engine may report its process before that executes the holder.
+pub fn begun(started: i32, name: &str) -> Option<Pid> {
     let began = Instant::now();
     loop {
-        match find(name) {
+        match under(started, name) {
             None if began.elapsed() < BEGINS => std::thread::sleep(LOOK),
             found => return found,
         }
     }
 }
 
-/// Names of the containers whose holders are alive, of whatever agent.
-pub fn names() -> Vec<String> {
-    holders().map(|(_, name)| name).collect()
+/// All holders with this agent's uid, and the names of their containers. Only for cleaning up.
+pub fn all() -> impl Iterator<Item = (Pid, String)> {
+    let processes = fs::read_dir(PROC).into_iter().flatten().flatten();
+    processes.filter_map(|entry| identify(entry.file_name().to_str()?.parse().ok()?))
 }
 
-fn holders() -> impl Iterator<Item = (i32, String)> {
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let numbers = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-    numbers.filter_map(|number| {
-        let line = fs::read(format!("/proc/{number}/cmdline")).ok()?;
-        let mut words = line.split(|byte| *byte == 0);
-        let is_one = words.next() == Some(PLACE.as_bytes());
-        let name = words.next().filter(|_| is_one)?;
-        Some((number, String::from_utf8_lossy(name).into_owned()))
-    })
+/// The process and the name of its container, if it runs the holder program with this agent's uid.
+fn identify(number: i32) -> Option<(Pid, String)> {
+    let (pid, process) = (Pid::of(number).ok()?, Path::new(PROC).join(number.to_string()));
+    uid_of(&process).filter(|uid| *uid == geteuid().as_raw())?;
+    let line = fs::read(process.join("cmdline")).ok()?;
+    let mut words = line.split(|byte| *byte == 0);
+    words.next().filter(|first| *first == PLACE.as_bytes())?;
+    let name = String::from_utf8_lossy(words.next()?).into_owned();
+    let (expected, mut executable) = (program(), Vec::new());
+    File::open(process.join("exe")).ok()?.take(expected.len() as u64 + 1).read_to_end(&mut executable).ok()?;
+    // Checked last: the PID may have been reused meanwhile.
+    (executable == expected && pid.is_alive()).then_some((pid, name))
 }
 
 /// The variables that the image sets.
@@ -143,9 +151,10 @@ fn of_image(environ: &[u8]) -> BTreeMap<String, String> {
 #[cfg(test)]
 mod tests {
     use std::os::unix::process::CommandExt;
-    use std::process::{Child, Command};
+    use std::process::{Child, Command, Stdio};
 
     use super::*;
+    use crate::testing::wait_until;
 
     fn start(program: &Path, name: &str, lock: &Path) -> Child {
         write(program).unwrap();
@@ -165,14 +174,15 @@ mod tests {
         let lock = dir.path().join("lock");
         let _kept = keep(&lock).unwrap();
         let mut child = start(&path, &name, &lock);
-        let holder = begun(&name).unwrap();
+        let holder = begun(child.id() as i32, &name).unwrap();
+        assert_eq!(under(std::process::id() as i32, &name), Some(holder));
         assert_eq!(holder.number as u32, child.id());
         let variables = variables(holder).unwrap();
         assert_eq!((variables["LR"].as_str(), variables.get("HOME")), ("0.1", None));
-        assert!(names().contains(&name) && child.try_wait().unwrap().is_none());
+        assert!(all().any(|(_, held)| held == name) && child.try_wait().unwrap().is_none());
         assert!(!holder.kill(), "it was alive");
         child.wait().unwrap();
-        assert!(find(&name).is_none());
+        assert!(under(holder.number, &name).is_none());
     }
 
     #[test]
@@ -196,5 +206,31 @@ mod tests {
         let environ = b"PATH=/opt/bin\0HOSTNAME=n1\0APPTAINER_NAME=x\0NOTE=a=b\nc\0\xff=1\0";
         let wanted = [("PATH", "/opt/bin"), ("NOTE", "a=b\nc")];
         assert_eq!(of_image(environ), BTreeMap::from(wanted.map(|(name, value)| (name.to_owned(), value.to_owned()))));
+    }
+
+    #[test]
+    fn a_command_line_does_not_make_a_holder() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
+        let is_holder = |command: &mut Command| {
+            let mut child = None;
+            wait_until("it starts", || {
+                child = command.arg0(PLACE).spawn().ok();
+                child.is_some()
+            });
+            let mut child = child.unwrap();
+            let line = format!("/proc/{}/cmdline", child.id());
+            wait_until("it has its command line", || fs::read(&line).unwrap().starts_with(PLACE.as_bytes()));
+            let found = identify(child.id() as i32);
+            child.kill().unwrap();
+            child.wait().unwrap();
+            found.is_some()
+        };
+        assert!(!is_holder(Command::new("bash").args(["-c", "read line"]).stdin(Stdio::piped())), "another program");
+        let holder = dir.path().join("holder");
+        write(&holder).unwrap();
+        let mut command = Command::new(holder);
+        assert!(is_holder(command.args(["ares-test-uid", "/nonexistent"])));
+        assert!(!geteuid().is_root() || !is_holder(command.uid(54_321)), "another user");
     }
 }

@@ -25,6 +25,7 @@ use super::rights::probe;
 use crate::clock::wall_ms;
 use crate::shim::inside::is_of_images;
 use crate::shim::rank::Failure;
+use crate::shim::record::Pid;
 use crate::shim::space::Space;
 use images::{Bounds, Images};
 pub use program::{Kind, Site};
@@ -56,6 +57,17 @@ pub enum Programs {
     None,
     Any,
     Only(Kind),
+}
+
+impl Programs {
+    /// Apptainer runs an image's environment scripts with the caller's uid, so root uses it only on request.
+    fn allow(self, kind: Kind, is_root: bool) -> bool {
+        match self {
+            Programs::None => false,
+            Programs::Any => !is_root || kind != Kind::Apptainer,
+            Programs::Only(only) => only == kind,
+        }
+    }
 }
 
 /// What the agent has for its containers.
@@ -199,13 +211,19 @@ impl Containers {
 
     fn find(&self) -> Option<Arc<dyn Program>> {
         let Setup { programs, site, .. } = &self.0.setup;
-        let may_be = |kind: &Kind| matches!(programs, Programs::Any) || *programs == Programs::Only(*kind);
+        let may_be = |kind: &Kind| programs.allow(*kind, site.is_root);
         let here: Vec<Kind> = Kind::ALL.into_iter().filter(may_be).filter(|kind| kind.is_here()).collect();
         let tried = self.state().tried.replace((Instant::now(), here.clone()));
         let is_news = tried.as_ref().is_none_or(|(_, kinds)| *kinds != here);
         if let Some((at, _)) = tried.filter(|(at, _)| !is_news && at.elapsed() < AGAIN) {
             self.state().tried = Some((at, here));
             return None;
+        }
+        if is_news && site.is_root && Kind::Apptainer.is_here() && here.iter().all(|kind| *kind == Kind::Apptainer) {
+            tracing::warn!(
+                "apptainer runs the scripts of a job's image as root, and is used only with --containers apptainer: \
+                 install podman unless all users are trusted with root"
+            );
         }
         if let Err(error) = site.make() {
             tracing::warn!(dir = %site.dir.display(), %error, "this machine runs no containers");
@@ -230,19 +248,17 @@ impl Containers {
     fn try_out(&self, program: &dyn Program) -> Result<(), String> {
         let Setup { shim, containment, .. } = &self.0.setup;
         let _trial = self.0.trial.lock().unwrap_or_else(PoisonError::into_inner);
-        let name = self.name(0);
         self.release(program, 0)?;
         let tried = program
             .empty()
             .and_then(|image| self.hold(program, 0, &image, &[]))
-            .and_then(|()| holder::begun(&name).ok_or_else(|| "its processes are not on this machine".to_owned()))
             .and_then(|holder| probe(shim, containment, Some(holder)));
         let ended = self.release(program, 0);
         tried.and(ended)
     }
 
     /// Makes a container, which lasts as long as this agent or a rank in it.
-    fn hold(&self, program: &dyn Program, token: u64, image: &str, shown: &[Shown]) -> Result<(), String> {
+    fn hold(&self, program: &dyn Program, token: u64, image: &str, shown: &[Shown]) -> Result<Pid, String> {
         let path = lock_in(&self.0.setup.site.dir, token);
         let lock = holder::keep(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         self.state().locks.insert(token, lock);
@@ -262,11 +278,14 @@ impl Containers {
     }
 
     fn made(&self, token: u64, image: &str, body: &v1::JobBody) -> Result<Root, Failure> {
+        // A replica of an earlier release may have accepted it.
+        if let Some(why) = proto::image::fault(&body.image) {
+            return Err(Failure { node_fault: false, in_vain: true, why: format!("image: {why}") });
+        }
         let program = self.state().program.clone();
         let program = program.ok_or_else(|| Failure::of_node("this machine runs no containers".into()))?;
         self.fetch(&*program, token, image)?;
-        let name = self.name(token);
-        let held = self.hold(&*program, token, image, &self.shown(body)).and_then(|()| root(&name));
+        let held = self.hold(&*program, token, image, &self.shown(body)).and_then(root);
         held.map_err(|said| {
             self.end(token);
             let is_machines = self.try_out(&*program).is_err();
@@ -291,10 +310,12 @@ impl Containers {
         // Noted before it is here: the agent may end meanwhile.
         self.images().fetched(image, 0, wall_ms());
         let fetched = self.fetch_patiently(program, image);
-        match program.bytes(image) {
-            Some(bytes) => self.images().fetched(image, bytes, wall_ms()),
-            None => self.images().removed(image),
-        }
+        let Some(bytes) = program.bytes(image) else {
+            self.images().removed(image);
+            // The engine may take a name that is not in its store for something else.
+            return fetched.and_then(|()| Err(trouble::judge(image, "it is not in the store after its pull")));
+        };
+        self.images().fetched(image, bytes, wall_ms());
         fetched
     }
 
@@ -431,12 +452,24 @@ impl Containers {
     }
 }
 
-fn root(name: &str) -> Result<Root, String> {
-    let holder = holder::begun(name).ok_or_else(|| "its process ended at once".to_owned())?;
+fn root(holder: Pid) -> Result<Root, String> {
     let env = holder::variables(holder).map_err(|error| format!("the image's variables: {error}"))?;
     Ok(Root { holder, env })
 }
 
 fn in_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     std::thread::Builder::new().name("container".into()).spawn(work).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn root_uses_apptainer_only_on_request() {
+        let allowed = |programs: Programs, is_root| Kind::ALL.map(|kind| programs.allow(kind, is_root));
+        assert_eq!(allowed(Programs::Any, true), [true, true, false]);
+        assert_eq!(allowed(Programs::Any, false), [true; 3]);
+        assert_eq!(allowed(Programs::Only(Kind::Apptainer), true), [false, false, true]);
+    }
 }

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use nix::unistd::setsid;
+use nix::unistd::{getegid, geteuid, setsid};
 
 use super::calls::{call, end, page, read, run};
 use super::holder;
+use crate::shim::record::Pid;
 
 /// How long a program may take to answer, to start a container (it may have to unpack the image first), and to fetch an image.
 const ANSWERS: Duration = Duration::from_secs(60);
@@ -95,9 +96,9 @@ pub trait Program: Send + Sync {
     fn store(&self) -> Option<PathBuf>;
     /// An image without files.
     fn empty(&self) -> Result<String, String>;
-    /// Starts the holder of a new container. `lock`: the file whose lock keeps it; `shown`: what the program must show itself
+    /// Starts and returns the holder of a new container. `lock`: the file whose lock keeps it; `shown`: what the program must show itself
     /// if the container can't be changed from outside.
-    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[Shown]) -> Result<(), String>;
+    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[Shown]) -> Result<Pid, String>;
     /// Ends a container, if it is there.
     fn end(&self, name: &str) -> Result<(), String>;
     /// Names of this agent's containers.
@@ -177,7 +178,9 @@ impl Program for Engine {
     }
 
     fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String> {
-        run(self.call().args(["pull", "--quiet", image]), FETCHES, is_wanted).map(drop)
+        // Podman would read the registry in `dir:5000/a` as a transport and a local path.
+        let source = if self.is_docker { image.to_owned() } else { format!("docker://{image}") };
+        run(self.call().args(["pull", "--quiet", &source]), FETCHES, is_wanted).map(drop)
     }
 
     fn remove(&self, image: &str) -> Result<(), String> {
@@ -199,13 +202,19 @@ impl Program for Engine {
         Ok(EMPTY.to_owned())
     }
 
-    fn hold(&self, name: &str, image: &str, lock: &Path, _: &[Shown]) -> Result<(), String> {
+    fn hold(&self, name: &str, image: &str, lock: &Path, _: &[Shown]) -> Result<Pid, String> {
         let holder = format!("{}:{}:ro", self.site.holder().display(), holder::PLACE);
         let lock = format!("{}:{}:ro", lock.display(), holder::LOCK);
         let mut command = self.call();
         command.args(["run", "--detach", "--pull=never", "--network=host", "--log-driver=none", "--no-healthcheck"]);
         command.args(["--security-opt=label=disable", "--stop-timeout=0", "--name", name, "--label", &self.label()]);
         command.args(self.own_options());
+        // The image must not choose an account that could then control the holder. Rootless docker maps 0 to the agent's.
+        command.arg(if self.is_docker {
+            "--user=0:0".to_owned()
+        } else {
+            format!("--user={}:{}", geteuid(), getegid())
+        });
         command.args([
             "--entrypoint",
             holder::PLACE,
@@ -217,7 +226,11 @@ impl Program for Engine {
             name,
             holder::LOCK,
         ]);
-        run(&mut command, STARTS, always).map(drop)
+        run(&mut command, STARTS, always)?;
+        let answer = ask(self.call().args(["container", "inspect", "--format={{.State.Pid}}", name]))?;
+        let started = answer.parse::<i32>().ok().filter(|pid| *pid > 0).ok_or("its process ended at once")?;
+        holder::begun(started, name)
+            .ok_or_else(|| format!("its process {started} is not a holder with the agent's uid on this machine"))
     }
 
     fn end(&self, name: &str) -> Result<(), String> {
@@ -300,7 +313,7 @@ impl Program for Apptainer {
         Ok(empty.display().to_string())
     }
 
-    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[Shown]) -> Result<(), String> {
+    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[Shown]) -> Result<Pid, String> {
         let bind = |source: &Path, at: &Path, more: &str| format!("--bind={}:{}{more}", source.display(), at.display());
         let mut command = self.call();
         command.args(["exec", "--cleanenv", "--no-mount=home,cwd", "--writable-tmpfs"]);
@@ -322,7 +335,7 @@ impl Program for Apptainer {
 
     fn end(&self, name: &str) -> Result<(), String> {
         let began = Instant::now();
-        while holder::find(name).is_some_and(|holder| !holder.kill()) {
+        while holder::all().any(|(holder, held)| held == name && !holder.kill()) {
             if began.elapsed() > ANSWERS {
                 return Err(format!("the holder of {name} does not end"));
             }
@@ -332,12 +345,12 @@ impl Program for Apptainer {
     }
 
     fn names(&self) -> Result<Vec<String>, String> {
-        Ok(holder::names().into_iter().filter(|name| name.contains(&self.site.id)).collect())
+        Ok(holder::all().map(|(_, name)| name).filter(|name| name.contains(&self.site.id)).collect())
     }
 }
 
 /// Starts a holder that stays, whatever becomes of the agent, and returns once it is there.
-fn detach(mut command: Command, name: &str) -> Result<(), String> {
+fn detach(mut command: Command, name: &str) -> Result<Pid, String> {
     let failed = |error: io::Error| format!("{}: {error}", Kind::Apptainer.word());
     let mut errors = page().map_err(failed)?;
     command.stdout(Stdio::null()).stderr(errors.try_clone().map_err(failed)?);
@@ -345,7 +358,10 @@ fn detach(mut command: Command, name: &str) -> Result<(), String> {
     unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
     let mut child = command.spawn().map_err(failed)?;
     let began = Instant::now();
-    while holder::find(name).is_none() {
+    let holder = loop {
+        if let Some(holder) = holder::under(child.id() as i32, name) {
+            break holder;
+        }
         if let Some(status) = child.try_wait().map_err(failed)? {
             let said = read(&mut errors).map_err(failed)?;
             return Err(if said.is_empty() { status.to_string() } else { said });
@@ -355,10 +371,10 @@ fn detach(mut command: Command, name: &str) -> Result<(), String> {
             return Err(format!("{} started nothing within {} s", Kind::Apptainer.word(), STARTS.as_secs()));
         }
         std::thread::sleep(LOOK);
-    }
+    };
     // Reaps it, whenever it ends.
     let reaps = std::thread::Builder::new().name("container".into()).spawn(move || child.wait());
-    reaps.map(drop).map_err(failed)
+    reaps.map(|_| holder).map_err(failed)
 }
 
 #[cfg(test)]
