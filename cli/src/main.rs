@@ -11,15 +11,16 @@ macro_rules! eprintln {
     }};
 }
 
-/// Shadow the standard macros, which panic if stdout takes nothing, as on a full disk.
+/// Shadow the standard macros, which panic if stdout takes nothing, as on a full disk. On a terminal these
+/// escape control characters.
 macro_rules! println {
     ($($told:tt)*) => {
-        $crate::output::raw(format!("{}\n", format_args!($($told)*)).as_bytes())
+        $crate::output::text(&format!("{}\n", format_args!($($told)*)))
     };
 }
 macro_rules! print {
     ($($told:tt)*) => {
-        $crate::output::raw(std::fmt::format(format_args!($($told)*)).as_bytes())
+        $crate::output::text(&std::fmt::format(format_args!($($told)*)))
     };
 }
 

@@ -163,7 +163,18 @@ pub fn wrapped(text: &str, room: usize) -> Vec<String> {
     lines
 }
 
-/// Writes to stdout at once, as `println!` and `print!` do through this. A closed pipe ends the program quietly, as in
+/// Writes text to stdout, for `println!` and `print!`. A terminal gets no control characters but newlines and tabs. They
+/// are escaped as in JSON, so that documents stay valid. Files and pipes get the text unchanged.
+pub fn text(text: &str) {
+    let is_unsafe = |c: char| c.is_control() && c != '\n' && c != '\t';
+    if !text.contains(is_unsafe) || !std::io::stdout().is_terminal() {
+        return raw(text.as_bytes());
+    }
+    let escape = |c: char| if is_unsafe(c) { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
+    raw(text.chars().map(escape).collect::<String>().as_bytes());
+}
+
+/// Writes bytes to stdout at once, unchanged. A closed pipe ends the program quietly, as in
 /// `ares queue | head`; any other error ends it with a message.
 pub fn raw(bytes: &[u8]) {
     if let Err(error) = while_read(bytes) {

@@ -1,9 +1,11 @@
 //! What commands print: data on stdout in every format, talk on stderr.
 
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::MetadataExt;
 use std::process::Stdio;
 
 use crate::cluster::{Cluster, Running, run};
+use crate::inside::Terminal;
 use serde_json::Value;
 
 #[test]
@@ -25,6 +27,34 @@ fn every_command_prints_what_it_knows() {
     json_everywhere(&cluster, &pair);
     job_environment(&cluster);
     users(&cluster);
+}
+
+#[test]
+fn fetch_keeps_modes_and_terminals_get_no_control_characters() {
+    let mut cluster = Cluster::start();
+    cluster.agent("n1", &[]);
+    let script = "mkdir -m 700 out; cd out; touch key tool \"$1\"; chmod 600 key; chmod 6750 tool";
+    let name = "a\u{1b}[1m\u{9b}b";
+    let mut submit = cluster.command(&["submit", "--", "sh", "-c", script, "sh", name]);
+    submit.env("ARES_START", "fresh");
+    let job = run(submit).ok().out.trim().to_owned();
+    cluster.until_state(&job, "SUCCEEDED");
+    let shows = |args: &[&str], text: &str, code: i32| {
+        let mut terminal = Terminal::start(cluster.command(args));
+        terminal.shows(text);
+        assert_eq!(terminal.code(), Some(code));
+    };
+    let (to, escaped) = (cluster.path("fetched"), r"a\u001b[1m\u009bb");
+    let copy = ["fetch", &job, "out", "--to", to.to_str().expect("UTF-8")];
+    shows(&copy, escaped, 0);
+    shows(&copy, r"a\u{1b}[1m\u{9b}b is there already", 5);
+    shows(&["fetch", &job, "-o", "name"], escaped, 0);
+    shows(&["fetch", &job, "-o", "json"], escaped, 0);
+    shows(&["get", &format!("/jobs/{job}")], escaped, 0);
+    // Scripts get the real name.
+    cluster.ares(&["fetch", &job, "-o", "name"]).ok().shows(&[name]);
+    let mode = |path: &str| to.join(path).metadata().expect("a copy").mode() & 0o7777;
+    assert_eq!(["out", "out/key", "out/tool"].map(mode), [0o700, 0o600, 0o750]);
 }
 
 /// The load cancels what it submitted, and nothing that it was told is missing.

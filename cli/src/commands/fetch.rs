@@ -1,10 +1,10 @@
 //! `ares fetch`: copies files that a job left in its attempt's own directory, directly from the agent that has them.
 
 use std::ffi::OsStr;
-use std::fs::{self, Permissions};
+use std::fs::{DirBuilder, Permissions};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
@@ -23,6 +23,9 @@ use crate::output::{self, Row};
 use crate::progress::{Progress, bar};
 use crate::selectors::JobRef;
 use crate::words::{moment, quoted};
+
+/// The bits of a mode that copies keep: never setuid, setgid or sticky, whatever the agent sends.
+const PERMISSIONS: u32 = 0o777;
 
 /// A job that names no directory starts in a fresh one of its attempt, on the machine where it runs. What it leaves there stays for 30
 /// days after its end (ares agent --keep-output), and less only where that machine's disk is short.
@@ -57,7 +60,7 @@ EXAMPLES:
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let follower = Follower::new(&client(&global)?, &global);
-    runtime()?.block_on(async {
+    let outcome: Outcome = runtime()?.block_on(async {
         let job_id = args.job.resolve(&follower.client).await?;
         let job = readable(&follower.client, job_id).await.map_err(|error| known(error, job_id))?;
         if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
@@ -83,7 +86,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
             }
         }
         Ok(ExitCode::SUCCESS)
-    })
+    });
+    // Messages contain file names that the job chose.
+    outcome.map_err(|failure| Failure { message: output::visible(&failure.message), ..failure })
 }
 
 /// The refusal for an array, with what to type for one of its tasks.
@@ -97,7 +102,14 @@ fn of_array(job_id: u64, array: &v1::Array, paths: &[PathBuf]) -> Failure {
 async fn list(client: &Client, job_id: u64, source: &Source, global: &Global) -> Outcome {
     let mut pieces = open(client, source, Path::new(""), true).await?;
     let (mut rows, mut left_out) = (Vec::new(), Vec::new());
-    while let Some(piece) = pieces.message().await.map_err(|status| refused(source, status))? {
+    let outcome = loop {
+        let piece = match pieces.message().await {
+            Ok(Some(piece)) => piece,
+            Ok(None) => break Ok(ExitCode::SUCCESS),
+            Err(status) if rows.is_empty() => return Err(refused(source, status)),
+            // What could be read is still listed.
+            Err(status) => break Err(refused(source, status)),
+        };
         left_out.extend(link(&piece));
         let Some(file) = piece.file else { continue };
         let name = String::from_utf8_lossy(&file.path).into_owned();
@@ -107,13 +119,13 @@ async fn list(client: &Client, job_id: u64, source: &Source, global: &Global) ->
             json: serde_json::json!({ "path": name, "bytes": file.size, "modified": output::time(modified) }),
             name,
         });
-    }
+    };
     if rows.is_empty() {
         eprintln!("Job {job_id} left no files in its own directory on {}.", source.node);
     }
     output::rows(global.output, &["FILE", "BYTES", "MODIFIED"], rows);
     without(&left_out).iter().for_each(|told| eprintln!("{told}"));
-    Ok(ExitCode::SUCCESS)
+    outcome
 }
 
 /// The link that this message names as left out.
@@ -180,20 +192,21 @@ impl Coming {
             return Err(exists(&path));
         }
         let dir = path.parent().unwrap_or(to);
-        let made = fs::create_dir_all(dir).and_then(|()| NamedTempFile::with_prefix_in(".ares-fetch-", dir));
+        let made = create_directories(dir, to, &left.directory_modes)
+            .and_then(|()| NamedTempFile::with_prefix_in(".ares-fetch-", dir));
         let temporary = made.map_err(|error| unwritten(&path, &error))?;
         Ok(Self { path, temporary, left, bytes: 0 })
     }
 
     fn so_far(&self) -> String {
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-        bar(mib(self.bytes), mib(self.left.size), &format!("MiB of {}", self.path.display()))
+        bar(mib(self.bytes), mib(self.left.size), &format!("MiB of {}", output::visible(&self.path.to_string_lossy())))
     }
 
     fn finish(self, force: bool) -> Result<PathBuf, Failure> {
         let Self { path, temporary, left, bytes: _ } = self;
         let modified = UNIX_EPOCH + Duration::from_millis(left.modified_unix_ms);
-        let mode = if left.executable { 0o755 } else { 0o644 };
+        let mode = left.mode.unwrap_or(if left.executable { 0o755 } else { 0o644 }) & PERMISSIONS;
         let file = temporary.as_file();
         let whole = file.set_modified(modified).and_then(|()| file.set_permissions(Permissions::from_mode(mode)));
         whole.map_err(|error| unwritten(&path, &error))?;
@@ -204,6 +217,17 @@ impl Coming {
             Err(error) => Err(unwritten(&path, &error.error)),
         }
     }
+}
+
+/// Creates the missing directories down to `dir`, whose mode is the last of `modes`. Those below `to` are no more open
+/// to others than their originals.
+fn create_directories(dir: &Path, to: &Path, modes: &[u32]) -> io::Result<()> {
+    let mut builder = DirBuilder::new();
+    if let Some((parent, (mode, above))) = dir.parent().zip(modes.split_last()).filter(|_| dir != to && !dir.is_dir()) {
+        create_directories(parent, to, above)?;
+        builder.mode((mode & PERMISSIONS) | 0o700);
+    }
+    builder.recursive(true).create(dir)
 }
 
 /// The path of a copy. It stays below `to`, whatever name the agent sends.
@@ -229,6 +253,8 @@ fn unwritten(path: &Path, error: &io::Error) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use proto::v1::agent_files_server::{AgentFiles, AgentFilesServer};
     use proto::{Identity, error, reason};
     use tokio_stream::wrappers::TcpListenerStream;
@@ -338,5 +364,13 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o755);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left beside it");
+    }
+
+    #[test]
+    fn a_copy_is_never_setuid_or_setgid() {
+        let dir = tempfile::tempdir().unwrap();
+        let left = v1::LeftFile { path: "tool".into(), mode: Some(0o7750), ..Default::default() };
+        let path = Coming::begin(left, Path::new(""), dir.path(), false).unwrap().finish(false).unwrap();
+        assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o7777, 0o750);
     }
 }

@@ -52,7 +52,10 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 let is_terminal = std::io::stdout().is_terminal();
                 let frame = Frame::new(&overview, if is_terminal { size().0 } else { PRINTED.0 }, is_terminal);
                 let frame = Frame { cuts: is_terminal, ..frame };
-                frame.lines(Shown::Overview, PRINTED.1).iter().for_each(|line| println!("{line}"));
+                frame
+                    .lines(Shown::Overview, PRINTED.1)
+                    .iter()
+                    .for_each(|line| output::raw(format!("{line}\n").as_bytes()));
             }
         }
         Ok(ExitCode::SUCCESS)
