@@ -16,7 +16,7 @@ use super::files::{Files, is_out_of_room};
 use super::launcher::Order;
 use super::logs::minute;
 use super::retention::{DAY_MS, Old, Why, aged, spare};
-use super::tree::Usage;
+use super::tree::{self, Usage};
 use super::writer::Writer;
 use super::{Error, journals};
 use crate::clock::{boot_ms, wall_ms};
@@ -328,11 +328,29 @@ impl Caretaker {
         enough
     }
 
+    /// Whether the fence file on disk now bars all attempts up to `floor`.
+    fn raise(&self, floor: u64) -> bool {
+        let (done, answer) = channel();
+        self.orders.send(Order::Raise { floor, done }).is_ok() && answer.recv() == Ok(true)
+    }
+
+    /// If the disk is full (true), removes these attempts' work directories. Their records still bar a second start.
+    fn make_room_for_fence(&self, tokens: &[u64]) -> bool {
+        let is_full = self.space().is_some_and(|space| space.lacks(None).is_some());
+        if is_full {
+            for token in tokens {
+                // An error recurs, and is logged, when the attempt is removed.
+                let _ = tree::remove(&self.attempts.work(*token));
+            }
+        }
+        is_full
+    }
+
     /// Removes old attempts. The fence file is raised first, so that none of them can start again.
     fn remove(&mut self, tokens: Vec<u64>, now: u64, why: Why) {
         let Some(floor) = tokens.iter().max().copied() else { return };
-        let (done, answer) = channel();
-        if self.orders.send(Order::Raise { floor, done }).is_err() || answer.recv() != Ok(true) {
+        let is_raised = self.raise(floor) || (self.make_room_for_fence(&tokens) && self.raise(floor));
+        if !is_raised {
             return;
         }
         if let Err(error) = self.attempts.note_removed(&tokens, now, why) {

@@ -392,7 +392,11 @@ async fn missing_inodes_are_freed_at_once() {
     let scripts: Vec<(u64, &str)> = (361..=372).map(|token| (token, "echo done")).collect();
     run_two_days_ago(&mut site, &leader, &scripts).await;
     let free = || rustix::fs::statvfs(small.0.path()).unwrap().f_favail;
-    for number in 12..free() {
+    // The agent has used up its reserves.
+    for name in ["spare", "fence.new"] {
+        let _ = std::fs::remove_file(site.dir.path().join(name));
+    }
+    for number in 0..free() {
         File::create(small.0.path().join(number.to_string())).unwrap();
     }
     site.start(&leader.addr);

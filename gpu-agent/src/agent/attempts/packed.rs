@@ -45,15 +45,13 @@ impl Attempts {
             let Some(ended) = Ended::read(&self.rank_dir(token, rank))? else { return Ok(()) };
             exits.insert(rank.to_string(), ended);
         }
+        // Makes room for the packed file on a full disk, and fails if the user has put a file there since the check.
+        fs::remove_dir(self.work(token)).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
         let packed = Packed { kept, exits: PackedExits { exits } };
         let path = self.packed(token);
         replace(&path, &serde_json::to_vec(&packed)?, true)
             .inspect_err(|_| drop(fs::remove_file(record::fresh(&path))))?;
-        // Fails if the user has put a file there since the check.
-        match fs::remove_dir(self.work(token)) {
-            Err(error) if !is_gone(&error) => fs::remove_file(path).and(Err(error)),
-            _ => tree::remove(&self.dir(token)),
-        }
+        tree::remove(&self.dir(token))
     }
 
     /// Unknown files count as something, such as the marker of a pending health check.
