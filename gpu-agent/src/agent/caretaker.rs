@@ -353,15 +353,17 @@ impl Caretaker {
         if !is_raised {
             return;
         }
-        if let Err(error) = self.attempts.note_removed(&tokens, now, why) {
-            tracing::warn!(%error, "why old output was removed can't be noted");
-        }
+        let noted = self.attempts.note_removed(&tokens, now, why);
         tracing::info!(attempts = tokens.len(), ?why, "removing old output");
-        for token in tokens {
+        for &token in &tokens {
             if let Err(error) = self.attempts.remove(token) {
                 tracing::warn!(token, %error, "old output can't be removed, and stays");
             }
             self.old.remove(&token);
+        }
+        // A full disk has room for the note only now.
+        if let Err(error) = noted.or_else(|_| self.attempts.note_removed(&tokens, now, why)) {
+            tracing::warn!(%error, "why old output was removed can't be noted");
         }
     }
 }

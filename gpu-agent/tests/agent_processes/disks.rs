@@ -402,7 +402,7 @@ async fn missing_inodes_are_freed_at_once() {
     site.start(&leader.addr);
     until("a tenth of the inodes is free", || free() >= 60).await;
     let attempts = Attempts::open(site.dir.path()).unwrap();
-    assert!(attempts.removed(361).is_some());
+    until("the removal is noted", || attempts.removed(361).is_some()).await;
     assert_eq!(attempts.removed(361), attempts.removed(364), "they went in one round");
     assert_eq!(attempts.removed(372), None, "no more than necessary");
 }
