@@ -14,5 +14,6 @@ mod lock;
 pub mod shim;
 #[cfg(test)]
 mod testing;
+pub mod user_rights;
 
 pub use agent::{Error, Left, Options, run};
