@@ -5,7 +5,6 @@
 //! touches no file kills the rank. Neither harms the shim, which records the end as soon as it can.
 
 use std::io;
-use std::mem::MaybeUninit;
 use std::ptr::null_mut;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -78,31 +77,11 @@ impl Deadline {
             deadline.0.is_enforced.store(true, Ordering::SeqCst);
             contain::kill_all(&containment, None);
         };
-        in_bare_thread(enforce)?;
+        std::thread::Builder::new().stack_size(STACK_BYTES).spawn(enforce)?;
         // This may block on the disk, so the thread starts first.
         self.0.control.keep_in_memory();
         Ok(())
     }
-}
-
-/// A thread of the standard library sets up heaps and a stack for signals, which is a thirtieth of the cost of a short task.
-fn in_bare_thread<F: FnOnce() + Send + 'static>(work: F) -> io::Result<()> {
-    extern "C" fn run<F: FnOnce()>(work: *mut libc::c_void) -> *mut libc::c_void {
-        // SAFETY: the box from below, which nothing else has. It is not freed: the thread would need a heap for that.
-        unsafe { work.cast::<F>().read()() };
-        null_mut()
-    }
-    let work = Box::into_raw(Box::new(work));
-    let (mut options, mut thread) = (MaybeUninit::uninit(), MaybeUninit::uninit());
-    // SAFETY: the options are made before their use and destroyed after it, and `work` may go to another thread.
-    let refused = unsafe {
-        libc::pthread_attr_init(options.as_mut_ptr());
-        libc::pthread_attr_setstacksize(options.as_mut_ptr(), STACK_BYTES);
-        let refused = libc::pthread_create(thread.as_mut_ptr(), options.as_ptr(), run::<F>, work.cast());
-        libc::pthread_attr_destroy(options.as_mut_ptr());
-        refused
-    };
-    if refused == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(refused)) }
 }
 
 /// A kernel timer that sends SIGCONT to this process.
