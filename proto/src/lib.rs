@@ -27,6 +27,7 @@ pub mod rpc;
 mod secret;
 mod sought;
 pub mod trace;
+pub mod umask;
 pub mod wire;
 
 /// Messages and services, as generated.

@@ -63,7 +63,7 @@ impl Api {
     }
 
     /// A job with its command and variables, from memory or history.
-    fn records(&self, state: &State, id: JobId) -> Result<(Job, Body), Unread> {
+    pub(super) fn records(&self, state: &State, id: JobId) -> Result<(Job, Body), Unread> {
         if let Some(job) = state.jobs.get(&id) {
             return Ok((job.value.clone(), state.body(id).cloned().unwrap_or_default()));
         }

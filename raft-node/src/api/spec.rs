@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use proto::{reason, v1};
+use proto::{reason, umask, v1};
 use statemachine::apply::{GANG_NODES, GPU_TYPES, MAX_SIGNAL, RANKS_PER_NODE, RETRIES};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::domain::Topology;
@@ -278,6 +278,8 @@ fn check_environment(field: &str, env: &HashMap<String, String>, fields: &mut Fi
     for (key, value) in env {
         if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
             fields.refuse(field, format!("{key:?} is no variable name, or its value holds a NUL byte"));
+        } else if key == umask::VARIABLE && umask::parse(value).is_none() {
+            fields.refuse(field, format!("{key} must be an octal number from 0 to 0777"));
         }
     }
 }
@@ -405,7 +407,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
 }
 
 fn names(env: &BTreeMap<String, String>) -> HashMap<String, String> {
-    env.keys().map(|name| (name.clone(), String::new())).collect()
+    env.keys().filter(|name| *name != umask::VARIABLE).map(|name| (name.clone(), String::new())).collect()
 }
 
 /// `None`: the job asks for no signal before its time limit.

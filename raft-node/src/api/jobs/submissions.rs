@@ -1,6 +1,8 @@
 //! Submissions, one or many in a call.
 
-use proto::{Failure, error, reason, v1};
+use std::future::ready;
+
+use proto::{Failure, error, reason, umask, v1};
 use statemachine::command::{Command, SubmitJob};
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, RequestId};
@@ -31,7 +33,29 @@ impl Api {
         person: Option<&Person>,
         request: v1::SubmitJobRequest,
     ) -> Result<v1::SubmitJobReply, Status> {
-        self.submit(person, self.submission(person, request)?).await
+        let submission = self.submission(person, request)?;
+        match self.submit(person, submission.clone()).await {
+            Err(refusal) if Failure::from(refusal.clone()).reason == reason::REQUEST_MISMATCH.name => {
+                let repeated = self.with_original_umask(submission).await.ok_or(refusal)?;
+                self.submit(person, repeated).await
+            }
+            answer => answer,
+        }
+    }
+
+    /// The submission with the umask of the job that has its request id, if that differs. The umask does not identify a
+    /// request: it may be repeated from another shell, or by a client that sends none.
+    async fn with_original_umask(&self, mut submission: Cmd) -> Option<Cmd> {
+        let state = self.state_now();
+        let StoredReply::Job(id) = state.requests.get(&submission.request?)?.reply else { return None };
+        let (_, mut body) = self.mending(|| ready(self.records(&state, id))).await.ok()?;
+        let Command::SubmitJob(submit) = &mut submission.body else { return None };
+        let original = body.env.remove_entry(umask::VARIABLE);
+        if submit.body.env.remove_entry(umask::VARIABLE) == original {
+            return None;
+        }
+        submit.body.env.extend(original);
+        Some(submission)
     }
 
     pub(super) async fn submit(&self, person: Option<&Person>, submission: Cmd) -> Result<v1::SubmitJobReply, Status> {
