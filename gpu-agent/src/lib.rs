@@ -8,6 +8,7 @@ pub mod agent;
 pub mod clock;
 pub mod discovery;
 pub mod fenced_files;
+pub mod huge_pages;
 mod kernel_text;
 mod lock;
 pub mod shim;

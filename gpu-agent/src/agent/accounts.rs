@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -194,6 +194,23 @@ type Found = io::Result<Option<User>>;
 pub fn look_up(name: &str) -> Found {
     static ASKED: AtomicUsize = AtomicUsize::new(0);
     in_time(&ASKED, ANSWERS, name.to_owned(), ask)
+}
+
+/// A variable of the agent. A service or a container may lack those that a login sets: they then come from its account.
+pub fn own_variable(name: &str) -> Option<String> {
+    static ASKED: AtomicUsize = AtomicUsize::new(0);
+    static OWN: LazyLock<Option<User>> =
+        LazyLock::new(|| in_time(&ASKED, ANSWERS, String::new(), |_| ask(&own_name(geteuid()))).ok().flatten());
+    let non_empty = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
+    match name {
+        "USER" | "LOGNAME" => [name, "USER", "LOGNAME"]
+            .into_iter()
+            .find_map(non_empty)
+            .or_else(|| Some(OWN.as_ref().map_or_else(|| geteuid().to_string(), |account| account.name.clone()))),
+        "HOME" => non_empty(name).or_else(|| Some(OWN.as_ref()?.home.display().to_string())),
+        "TMPDIR" => non_empty(name),
+        _ => std::env::var(name).ok(),
+    }
 }
 
 /// `asked` counts the questions without an answer: each keeps a thread.

@@ -15,7 +15,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -23,6 +23,8 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{Pid, Signal, kill_process_group};
+
+use crate::huge_pages;
 
 /// Where operators put them.
 pub const DIR: &str = "/etc/ares/check.d";
@@ -154,7 +156,7 @@ impl Checks {
         deadline: Instant,
     ) -> io::Result<(Option<ExitStatus>, String)> {
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC)?;
-        let mut command = Command::new(program);
+        let mut command = huge_pages::command(program);
         let input = about.input.as_ref().map(|input| input.try_clone()).transpose()?;
         command
             .stdin(input.map_or_else(Stdio::null, Stdio::from))

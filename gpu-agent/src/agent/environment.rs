@@ -20,6 +20,11 @@ const OF_THE_USER: [&str; 5] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"];
 /// Always inherited from the agent.
 pub const OF_THE_MACHINE: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
 
+/// The job's owner, as whom clients in the job call an open cluster, whichever account runs it.
+pub const OWNER: &str = "ARES_OWNER";
+/// The USER that the job started with. Clients take any other USER as a deliberate choice, and ignore [`OWNER`].
+pub const INITIAL_USER: &str = "ARES_INITIAL_USER";
+
 /// The newest checkpoint of an earlier attempt, as `ares checkpoint done` named it, or of the job that this one runs
 /// again. Without one, the job's own value stays.
 const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
@@ -105,6 +110,9 @@ pub fn of_rank(
         if !value.is_empty() || name == "ARES_CA" {
             env.entry(name.to_owned()).or_insert_with(|| value.to_owned());
         }
+    }
+    if let Some(user) = env.get("USER").filter(|_| !body.user.is_empty() && !body.env.contains_key("USER")).cloned() {
+        env.extend([(OWNER.to_owned(), body.user.clone()), (INITIAL_USER.to_owned(), user)]);
     }
     if !machine.pass.is_empty() {
         env.entry("ARES_TOKEN_FILE".to_owned()).or_insert_with(|| machine.pass.to_owned());
@@ -249,6 +257,8 @@ fn inherited(machine: &PartContext) -> BTreeMap<String, String> {
         // An image may lack both.
         env.retain(|name, _| name != "SHELL" && name != "TMPDIR");
     }
+    // Not below the attempt's directory: programs create Unix sockets there, whose paths have at most 107 bytes.
+    env.entry("TMPDIR".into()).or_insert_with(|| "/tmp".into());
     env
 }
 
@@ -350,7 +360,7 @@ mod tests {
         let own: Vec<(&str, &str)> = OURS.iter().chain(&OF_RANKS).map(|name| (*name, "own")).collect();
         let env = env(1, &own, None, 29_500);
         assert!(!env.values().any(|value| value == "own"), "{env:?}");
-        let others = ["ARES_SERVER", "ARES_CA", "HOME", "LANG", "PATH", "PYTHONUNBUFFERED"];
+        let others = ["ARES_SERVER", "ARES_CA", "HOME", "LANG", "PATH", "PYTHONUNBUFFERED", "TMPDIR"];
         let ours = env.keys().map(String::as_str).filter(|name| !others.contains(name)).count();
         assert_eq!(ours, OURS.len() + OF_RANKS.len(), "{env:?}");
     }
@@ -472,11 +482,12 @@ mod tests {
             ("SEED", "container"),
             ("DATA", "job"),
             ("HOME", "agent's HOME"),
+            ("TMPDIR", "/tmp"),
             ("RANK", "2"),
         ] {
             assert_eq!(env[name], value, "{name}");
         }
-        assert!(["LANG", "LD_LIBRARY_PATH", "SHELL", "TMPDIR"].iter().all(|name| !env.contains_key(*name)));
+        assert!(["LANG", "LD_LIBRARY_PATH", "SHELL"].iter().all(|name| !env.contains_key(*name)));
     }
 
     #[test]

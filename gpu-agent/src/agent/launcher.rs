@@ -15,7 +15,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use trust::{Ca, Holder, Key, Pass};
 
 use super::access::Access;
-use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount};
+use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount, own_variable};
 use super::arrivals::{Arrivals, Ordered, failure, in_background};
 use super::attempts::{Attempts, Kept};
 use super::containers::lock_in;
@@ -403,7 +403,10 @@ impl Launcher {
         let (lease, body, setup) = (&launch.lease, &launch.body, &self.setup);
         let token = lease.token;
         let rank = lease.first_rank + local;
-        let inherited = |name: &str| std::env::var(name).ok();
+        // A uid without an account has no home.
+        let inherited = |name: &str| {
+            own_variable(name).or_else(|| (name == "HOME").then(|| self.attempts.work(token).display().to_string()))
+        };
         let attempt_dir = self.attempts.dir(token).display().to_string();
         let containment = setup.containment.of_rank(token, rank);
         let mut gpus = setup.gpus.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();

@@ -5,14 +5,14 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use nix::unistd::{ForkResult, fork, setsid};
+use nix::unistd::{ForkResult, fork, getpid, setsid};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::Timespec;
 
 use super::inside::Container;
 use super::record::{self, Ended, Outcome, Pid, Spec};
 use super::single::Shim;
-use super::{contain, limits};
+use super::{contain, keyring, limits, pid_range};
 use crate::clock::wall_ms;
 
 /// How long the agent waits at most for a rank to run before the launching process returns.
@@ -97,12 +97,15 @@ pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
 pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result<()> {
     let _ = setsid();
     let Order { dir, lock: _lock, spec, input, container } = order;
-    let prepared = Pid::of_self(proc)
-        .and_then(|me| me.write(&dir, &limits::paths(&spec.limits, &spec.cpus)))
-        .and_then(|()| contain::settle(&spec.containment))
-        .and_then(|()| Shim::new(&dir, spec, (input, container), told));
+    let prepared = Pid::of_self(proc).and_then(|me| {
+        me.write(&dir, &limits::paths(&spec.limits, &spec.cpus))?;
+        contain::settle(&spec.containment)?;
+        let pids = contain::is_init(getpid()).then(|| pid_range::assign(me.number));
+        keyring::start_session()?;
+        Ok((Shim::new(&dir, spec, (input, container), told)?, pids))
+    });
     match prepared {
-        Ok(shim) => shim.run(),
+        Ok((shim, _pids)) => shim.run(),
         Err(error) => record(&dir, node_fault("shim", &error)),
     }
 }

@@ -18,14 +18,17 @@ use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{ForkResult, Gid, Pid, Uid, execve, execvpe, fork, getppid, setgid, setgroups, setsid, setuid};
+use rustix::fs::Mode;
 use rustix::pipe::{PipeFlags, pipe_with};
-use rustix::process::{chdir, ioctl_tiocsctty};
+use rustix::process::{chdir, ioctl_tiocsctty, umask};
+use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
 use super::attached::{self, Sinks};
 use super::backstop::Deadline;
 use super::inside::{self, Container};
 use super::record::{Containment, Group, Spec};
-use super::{command, contain, core_dumps, descriptors, limits, marked, memory, output, place, sinks};
+use super::{command, contain, core_dumps, descriptors, keyring, limits, marked, memory, output, place, sinks};
+use crate::huge_pages;
 
 /// Why a rank could not be started, and whether the job or the node is at fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -243,6 +246,10 @@ impl Child<'_> {
     fn become_the_command(&mut self) -> Result<Infallible, Refused> {
         self.prepare().map_err(Refused::at(STEP_RIGHTS))?;
         let mut env = std::mem::take(&mut self.image.env);
+        // Before the output files are created. The shim keeps the agent's umask: a user must not choose the modes of its records.
+        if let Some(mask) = env.remove(proto::umask::VARIABLE).as_deref().and_then(proto::umask::parse) {
+            umask(Mode::from_raw_mode(mask));
+        }
         let files = self.ends.files.as_ref();
         let open_sinks = || files.map(|way| Sinks::open(&self.spec.attached, way, &self.spec.node)).unwrap_or_default();
         let (told, sinks) = match self.container.zip(self.spec.inside.as_ref()) {
@@ -265,6 +272,7 @@ impl Child<'_> {
                 (self.enter_directory()?, open_sinks())
             }
         };
+        env.entry("PWD".to_owned()).or_insert_with(|| self.directory(told.is_some()).display().to_string());
         let told = [told, place::activate(&mut env, &self.spec.node)];
         if self.spec.tells {
             for line in told.iter().flatten() {
@@ -328,6 +336,15 @@ impl Child<'_> {
         Ok(None)
     }
 
+    /// The name under which the working directory was entered. `is_missing`: this machine lacks the job's.
+    fn directory(&self, is_missing: bool) -> &Path {
+        match &self.spec.inside {
+            Some(inside) if !inside.workdir.as_os_str().is_empty() => &inside.workdir,
+            _ if is_missing => &self.spec.own_dir,
+            _ => &self.spec.cwd,
+        }
+    }
+
     /// Does what needs the rights of the agent.
     fn prepare(&self) -> nix::Result<()> {
         setsid()?;
@@ -361,8 +378,7 @@ impl Child<'_> {
         descriptors::set(self.spec.files);
         core_dumps::leave_out();
         memory::spare_no_more();
-        // The allocator disables transparent huge pages for this program, and the setting survives an exec.
-        let _ = prctl::set_thp_disable(false);
+        huge_pages::allow();
         if self.spec.own_cwd {
             chdir(&self.spec.cwd).map_err(errno)?;
         } else if self.spec.cwd_inode != 0 {
@@ -373,11 +389,16 @@ impl Child<'_> {
 
     /// Takes on the rights of the rank's user.
     fn take_rights(&self) -> nix::Result<()> {
+        let has_own_keyring = keyring::is_per_rank();
         if let Some(user) = &self.spec.user {
             setgroups(&self.groups)?;
             setgid(Gid::from_raw(user.gid))?;
             setuid(Uid::from_raw(user.uid))?;
         }
+        if has_own_keyring {
+            keyring::link_user_keyring();
+        }
+        clear_inheritable_capabilities().map_err(errno)?;
         if !contain::is_init(self.shim) {
             prctl::set_pdeathsig(Signal::SIGKILL)?;
             if getppid() != self.shim {
@@ -387,6 +408,15 @@ impl Child<'_> {
         }
         Ok(())
     }
+}
+
+/// They survive setuid and exec. The kernel clears the ambient ones with them.
+fn clear_inheritable_capabilities() -> rustix::io::Result<()> {
+    let own = capabilities(None)?;
+    if own.inheritable.is_empty() {
+        return Ok(());
+    }
+    set_capabilities(None, CapabilitySets { inheritable: CapabilitySet::empty(), ..own })
 }
 
 /// A signal that is ignored stays so across an exec, and a shell script can't even `trap` it. What starts an agent may leave any

@@ -15,10 +15,10 @@ use nix::errno::Errno;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, setsid};
 
-use super::contain;
 use super::inside::Container;
 use super::order::{Order, node_fault, record as write_record, take_stdout, wait_until_ready, watch_over};
 use super::record::{self, Spec};
+use super::{contain, pid_range};
 
 /// Argument before `LOCK DIR` of each rank; LOCK is a descriptor's number.
 pub const TOGETHER: &str = "--together";
@@ -73,15 +73,16 @@ fn init(orders: Vec<Order>, told: OwnedFd) -> io::Result<()> {
     // The agent knows processes by their numbers outside the namespace, so the outer /proc stays open.
     let outside = File::open("/proc")?;
     let proc = PathBuf::from(format!("/proc/self/fd/{}", outside.as_raw_fd()));
-    let prepared = match orders.first() {
-        Some(order) => record::Pid::of_self(Path::new("/proc"))
-            .and_then(|me| me.write_as(order.dir.parent().unwrap_or(&order.dir), record::INIT))
-            .and_then(|()| contain::settle(&order.spec.containment)),
-        None => Ok(()),
+    let Some(first) = orders.first() else { return Ok(()) };
+    let prepared = record::Pid::of_self(Path::new("/proc")).and_then(|me| {
+        me.write_as(first.dir.parent().unwrap_or(&first.dir), record::INIT)?;
+        contain::settle(&first.spec.containment)?;
+        Ok(pid_range::assign(me.number))
+    });
+    let _pids = match prepared {
+        Ok(pids) => pids,
+        Err(error) => return orders.iter().try_for_each(|order| write_record(&order.dir, node_fault("shim", &error))),
     };
-    if let Err(error) = prepared {
-        return orders.iter().try_for_each(|order| write_record(&order.dir, node_fault("shim", &error)));
-    }
     let mut shims = BTreeSet::new();
     let mut orders = orders.into_iter();
     while let Some(order) = orders.next() {

@@ -310,6 +310,11 @@ impl Agent {
 
     /// Starts the tasks that look after this machine. `namespace`: the kind that holds ranks together, if one does.
     fn watches(&self, namespace: Option<&'static str>) -> Vec<JoinHandle<()>> {
+        if namespace.is_some() && !crate::shim::pid_range::is_supported() {
+            tracing::warn!(
+                "this kernel has no ns_last_pid: all jobs get the same PIDs, so their temporary files can collide; --containment cgroup avoids that"
+            );
+        }
         let registered: Vec<String> = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
         let lane = &self.lane.handle;
         let mut watches = vec![
