@@ -86,5 +86,9 @@ Variables that a job finds:
                         with --compat slurm, and in jobs of sbatch, srun and salloc
   ARES_SERVER, ARES_CLUSTER, ARES_CA
                         where the machine's agent finds the cluster, unless the job has its own
+  USER, LOGNAME, HOME   of the account that runs the job
+  PWD, TMPDIR           where it starts, and where temporary files go
+  ARES_OWNER, ARES_INITIAL_USER
+                        the job's owner, as whom ares calls an open cluster while USER has its initial value
   ARES_TOKEN_FILE       in a secure cluster: the job's pass, with which ares calls as the job's user while it runs
 ";

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import socket
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -185,3 +186,25 @@ def test_a_job_on_two_pages_is_listed_once(cluster: Cluster, monkeypatch: pytest
     with monkeypatch.context() as patched:
         patched.setattr(cluster._transport, "json", lambda _: next(answers))
         assert [job["id"] for job in cluster.jobs(ended=True)] == [9, 8, 3]
+
+
+def test_a_job_has_the_umask_of_its_submitter(cluster: Cluster) -> None:
+    command = ["sh", "-c", "umask"]
+    before = os.umask(0o027)
+    try:
+        job = cluster.submit(command, key="umask")
+        with Executor(cluster) as pool:
+            assert pool.submit(os.umask, 0o027).result(SOON) == 0o027
+    finally:
+        os.umask(before)
+    assert list(job.logs(follow=True)) == ["0027\n"]
+    assert cluster.submit(command, key="umask").id == job.id
+    assert cluster.request("POST", "/v1/jobs", {"command": command}, key="umask")["id"] == job.id
+
+
+def test_within_a_job_the_client_calls_as_its_owner(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ARES_OWNER", "ada")
+    monkeypatch.setenv("ARES_INITIAL_USER", os.environ["USER"])
+    job = site.client().submit(["true"], hold=True)
+    assert job.show()["user"] == "ada"
+    assert job.cancel()

@@ -55,6 +55,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         return Err(Failure::usage(format!("--chdir {chdir:?} is no whole path")).advise("begin it with /"));
     }
     let mut env = environment::given(&env)?;
+    proto::umask::export(&mut env);
     if pty {
         terminal::demand()?;
         terminal::describe(&mut env);

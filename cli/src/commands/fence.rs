@@ -5,10 +5,11 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::ExitCode;
 use std::time::Duration;
 
 use gpu_agent::fenced_files::{Error, Held, Target, remove};
+use gpu_agent::huge_pages;
 use serde_json::json;
 
 use crate::Global;
@@ -105,7 +106,7 @@ impl Fence {
 fn step(fence: &Fence, command: &[String]) -> Outcome {
     let held = fence.admit()?;
     rustix::io::fcntl_setfd(held.as_fd(), rustix::io::FdFlags::empty()).map_err(std::io::Error::from)?;
-    let error = Command::new(&command[0]).args(&command[1..]).exec();
+    let error = huge_pages::command(&command[0]).args(&command[1..]).exec();
     Err(not_started(&command[0], &error))
 }
 
@@ -135,7 +136,7 @@ fn make_and_publish(fence: &Fence, command: &[String]) -> Outcome {
 }
 
 fn make(fence: &Fence, new: &Path, command: &[String]) -> Result<u8, Failure> {
-    let status = Command::new(&command[0]).args(&command[1..]).env(NEW, new).status();
+    let status = huge_pages::command(&command[0]).args(&command[1..]).env(NEW, new).status();
     let status = status.map_err(|error| not_started(&command[0], &error))?;
     // A later attempt removes this attempt's unfinished result, which makes the command fail. The later attempt is then
     // the error to report.

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use gpu_agent::huge_pages;
 use proto::{Client, v1};
 use serde_json::json;
 
@@ -198,7 +199,7 @@ async fn hold_and_run(client: &Client, name: &str, ttl_ms: u64, wait_ms: Option<
         }
     };
     eprintln!("Lock {name:?} held with token {token}.");
-    let spawned = tokio::process::Command::new(&command[0])
+    let spawned = tokio::process::Command::from(huge_pages::command(&command[0]))
         .args(&command[1..])
         .env("ARES_LOCK_NAME", name)
         .env("ARES_LOCK_TOKEN", token.to_string())

@@ -94,7 +94,15 @@ impl Submission<'_> {
             }
         }
         self.job.by_its_clock(self.client, &mut self.spec).await?;
-        within_level(self.client, &mut self.spec).await
+        within_level(self.client, &mut self.spec).await?;
+        if self.is_named {
+            // These releases would refuse a repetition with another umask or none. Their agents ignore it anyway.
+            let version = self.client.status(v1::StatusRequest {}).await?.version;
+            if ["0.1.", "0.2."].iter().any(|release| version.starts_with(release)) {
+                self.spec.body.get_or_insert_default().env.remove(proto::umask::VARIABLE);
+            }
+        }
+        Ok(())
     }
 
     fn request(&self) -> v1::SubmitJobRequest {
@@ -115,12 +123,17 @@ impl Submission<'_> {
         }
     }
 
-    /// The answer to the first submission of this name, if the same options made another description then: at another time, or
-    /// with the defaults of release 0.1.0.
+    /// The answer to the first submission of this name, if the same options made another description then: at another time,
+    /// with or without a umask (which replicas up to 0.2.0 compare), or with the defaults of release 0.1.0.
     async fn repeated(&self) -> Result<Option<v1::SubmitJobReply>, Failure> {
         let first = request_id::submitted(self.client, &self.request_id).await;
         let then = first.map(|first| self.job.as_at(first, self.spec.clone())).filter(|then| *then != self.spec);
-        for spec in then.into_iter().chain([self.job.former_spec(RETRIES)?]) {
+        let mut without_umask = then.clone().unwrap_or_else(|| self.spec.clone());
+        without_umask.body.get_or_insert_default().env.remove(proto::umask::VARIABLE);
+        // A submission without a name has it with any replica, and is repeated by its printed id.
+        let mut with_umask = without_umask.clone();
+        proto::umask::export(&mut with_umask.body.get_or_insert_default().env);
+        for spec in then.into_iter().chain([without_umask, with_umask, self.job.former_spec(RETRIES)?]) {
             if let Ok(reply) =
                 self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(spec)), ..self.request() }).await
             {

@@ -16,6 +16,7 @@ use std::path::Path;
 use std::sync::Once;
 use std::time::Duration;
 
+use gpu_agent::agent::environment::{INITIAL_USER, OWNER};
 use proto::{Client, Identity, Patience, Secret, names, v1};
 use trust::{AccessToken, Ca, Tls};
 
@@ -228,9 +229,9 @@ pub async fn shown_user(client: &Client) -> Result<String, proto::Error> {
 
 /// The user name that the client sends. Open clusters believe it.
 pub fn user() -> String {
-    let named =
-        ["USER", "LOGNAME"].into_iter().find_map(|name| std::env::var(name).ok().filter(|user| !user.is_empty()));
-    named.unwrap_or_else(|| {
+    let variable = |name: &str| std::env::var(name).ok().filter(|user| !user.is_empty());
+    let named = ["USER", "LOGNAME"].into_iter().find_map(variable);
+    variable(OWNER).filter(|_| named == variable(INITIAL_USER)).or(named).unwrap_or_else(|| {
         let uid = nix::unistd::getuid();
         match nix::unistd::User::from_uid(uid) {
             Ok(Some(user)) => user.name,

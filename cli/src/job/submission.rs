@@ -1,6 +1,6 @@
 //! What a cluster makes of a job's description: it may be too old for some options, and refuse others.
 
-use proto::{Client, trace, v1};
+use proto::{Client, trace, umask, v1};
 
 use crate::connect::level::{check_level, level};
 use crate::exit::{Failure, USAGE};
@@ -8,12 +8,13 @@ use crate::refusal::with_options;
 
 /// Replicas of an earlier release silently drop fields that they don't know. So a job with such fields first asks for
 /// the cluster's feature level: below theirs, an option that the user gave is refused, and a field that ares added is
-/// left out. One of those is the span in which ares runs.
+/// left out. One of those is the span in which ares runs. The umask is added at every level.
 pub async fn within_level(client: &Client, spec: &mut v1::JobSpec) -> Result<(), Failure> {
     let (nice, devices, image) = (spec.nice != 0, !spec.devices.is_empty(), !spec.image.is_empty());
     let after_start = spec.after.iter().any(|after| after.kind == "after");
     let may_leave = spec.abroad.is_some();
     let body = spec.body.get_or_insert_default();
+    umask::export(&mut body.env);
     let has = |of: fn(&v1::Attached) -> &String| body.attached.as_ref().is_some_and(|it| !of(it).is_empty());
     let is = |of: fn(&v1::Attached) -> bool| body.attached.as_ref().is_some_and(of);
     let newer = [

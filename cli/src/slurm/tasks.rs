@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use gpu_agent::agent::attached::filled;
 use gpu_agent::agent::slurm::{ranged, repeated};
 use gpu_agent::discovery::amd::SELECTED;
+use gpu_agent::huge_pages;
 use gpu_agent::shim::steps::keeper::{PREFERRED, selecting};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
@@ -240,9 +241,13 @@ impl Step {
     }
 
     fn here(&self, task: &Task<'_>) -> Command {
-        let mut command = Command::new(&self.command[0]);
+        let mut command = huge_pages::command(&self.command[0]);
         command.args(&self.command[1..]).env_clear().envs(&self.env).envs(self.variables(task)).current_dir(&self.dir);
         command.envs(self.visible(task));
+        // The shell's name for the same directory may lead through links.
+        if !self.env.get("PWD").is_some_and(|named| std::fs::canonicalize(named).is_ok_and(|dir| dir == self.dir)) {
+            command.env("PWD", &self.dir);
+        }
         let own = task.part.gpus.join(",");
         let gpus = if own.is_empty() { task.part.place.gpus.join(",") } else { own };
         command.envs((!gpus.is_empty()).then_some(("SLURM_STEP_GPUS", gpus)));

@@ -208,7 +208,8 @@ pub fn without(job: &v1::Job) -> Option<String> {
     let v1::Body { env, container_env, .. } = job.spec.as_ref()?.body.as_ref()?;
     let id = job.id;
     let all = env.keys().chain(container_env.keys()).map(String::as_str);
-    let mut names: Vec<&str> = all.filter(|name| !is_activated(name) && *name != proto::restore::VARIABLE).collect();
+    let reserved = [proto::restore::VARIABLE, proto::umask::VARIABLE];
+    let mut names: Vec<&str> = all.filter(|name| !is_activated(name) && !reserved.contains(name)).collect();
     names.sort_unstable();
     let more = names.len().saturating_sub(SHOWN);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
-from . import _options, _settings
-from ._errors import warn_if_hopeless
+from . import _options, _settings, _umask
+from ._errors import Refused, warn_if_hopeless
 from ._job import Job, once, pages
 from ._options import Options
 from ._transport import Messages, Request, Transport
@@ -33,7 +33,7 @@ class Cluster:
     servers   replicas, as "a:7401,b:7401" or a list. By default ARES_SERVER, or those of `ares config`
     token     for a secure cluster. By default ARES_TOKEN, ARES_TOKEN_FILE, or that of `ares login` or `ares gate`
     ca        the fingerprint of a secure cluster's CA, or the file of its certificate. A token names it by itself
-    user      whom an open cluster takes you for; by default your account
+    user      whom an open cluster takes you for; by default your account, and within a job its owner
     patience  seconds for which a request goes from replica to replica before it raises `Unreachable`
     """
 
@@ -52,7 +52,16 @@ class Cluster:
         self, command: Sequence[str | os.PathLike[str]], *, key: str | None = None, **options: Unpack[Options]
     ) -> Job:
         """Submits a command, which no shell reads. The same `key` again returns the same job, for a day."""
-        answer = self.request("POST", "/v1/jobs", _submission(command, options), key=key)
+        submission = _submission(command, options)
+        # Replicas up to 0.2 would refuse a repetition with another umask or none. Their agents ignore it anyway.
+        is_old = key is not None and self.request("GET", "/version")["version"].startswith("0.2.")
+        try:
+            answer = self.request("POST", "/v1/jobs", submission if is_old else _umask.added(submission), key=key)
+        except Refused as refusal:
+            if key is None or refusal.reason != "REQUEST_MISMATCH":
+                raise
+            # During an upgrade the leader may be older than the replica that was asked.
+            answer = self.request("POST", "/v1/jobs", submission, key=key)
         warn_if_hopeless(answer)
         return self.job(answer["id"])
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from . import _calls, _keys, _options
+from . import _calls, _keys, _options, _umask
 from ._calls import Call
 from ._cluster import Cluster
 from ._ends import Ends
@@ -218,7 +218,7 @@ class Executor(concurrent.futures.Executor):
         known = set(self._pending) if key or self._key else set()
         unanswered: Request | None = None
         try:
-            fields = {"name": _name(fn), "command": ["call.py"], **self._fields}
+            fields = _umask.added({"name": _name(fn), "command": ["call.py"], **self._fields})
             if not is_array:
                 fields.pop("array_limit", None)
             room = _calls.JOB_BYTES - len(json.dumps(fields)) - 1024

@@ -60,6 +60,9 @@ def find(
 
 
 def _account() -> str:
+    """Within a job, its owner, unless the job has changed USER."""
+    if (owner := os.environ.get("ARES_OWNER")) and os.environ.get("USER") == os.environ.get("ARES_INITIAL_USER"):
+        return owner
     try:
         return os.environ.get("USER") or getpass.getuser()
     except (KeyError, OSError):

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, ExitStatus};
 
 use gpu_agent::agent::slurm::variables;
+use gpu_agent::huge_pages;
 use proto::v1;
 
 use super::COMMON;
@@ -135,7 +136,7 @@ fn with_environment(command: &[String], job: &v1::Job, spec: &v1::JobSpec) -> Co
     let body = v1::JobBody { env: body.env, user: job.user.clone(), no_rank_variables: true, ..Default::default() };
     let of_job = variables("", &lease, &body, 0).into_iter().filter(|(name, _)| !OF_PROCESS.contains(name));
     env.extend(of_job.map(|(name, value)| (name.to_owned(), value)));
-    let mut command_of = Command::new(&command[0]);
+    let mut command_of = huge_pages::command(&command[0]);
     command_of.args(&command[1..]).envs(env);
     command_of
 }

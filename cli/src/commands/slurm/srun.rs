@@ -6,6 +6,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use gpu_agent::discovery::amd::SELECTED;
+use gpu_agent::huge_pages;
 use proto::v1;
 use trace_simulator::slurm::machines;
 
@@ -318,7 +319,7 @@ fn on_terminal(line: &Line, job_id: u64, places: &[Place]) -> Result<Fault, Faul
     let mut command;
     match step.parts.first().map(|part| &part.place).filter(|place| !place.is_here) {
         None => {
-            command = Command::new(&line.operands[0]);
+            command = huge_pages::command(&line.operands[0]);
             command.envs(&step.env).envs(own);
         }
         Some(place) => {
