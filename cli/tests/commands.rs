@@ -26,6 +26,7 @@ mod monitoring;
 mod needs;
 mod outputs;
 mod preemption;
+mod process_environment;
 mod racks;
 mod refusals;
 mod renewal;
