@@ -9,6 +9,7 @@ pub mod checkpoint_log;
 pub mod clock;
 pub mod discovery;
 pub mod fenced_files;
+pub mod huge_pages;
 mod kernel_text;
 mod lock;
 pub mod shim;
