@@ -17,20 +17,41 @@ const DEFINITIONS: &str = "/etc/login.defs";
 /// The uid of `nobody`, which stands for accounts that are unknown here.
 pub const NOBODY: u32 = 65_534;
 
-/// The account behind a new connection, from which nothing was read yet; `None` for other machines and unknown accounts.
-pub async fn behind(stream: &TcpStream) -> Option<Account> {
-    if !is_near(stream).ok()? {
-        return None;
-    }
-    let (theirs, ours) = (plain(stream.peer_addr().ok()?), plain(stream.local_addr().ok()?));
-    let look = move || match sock_diag::socket(theirs, ours) {
-        Some(Socket::Of(uid)) => named(uid),
-        Some(Socket::Unowned) => None,
-        None => named(LISTS.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours))?),
+/// The owner of the socket at the other end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    Uid(u32),
+    /// The client has closed its end, so the kernel no longer reports an owner.
+    Closed,
+    /// The socket is on another machine or in another network namespace.
+    Unknown,
+}
+
+/// Looks up the owner of a new connection, from which nothing was read yet.
+pub async fn owner_of(stream: &TcpStream) -> Owner {
+    let (theirs, ours) = match (is_near(stream), stream.peer_addr(), stream.local_addr()) {
+        (Ok(true), Ok(theirs), Ok(ours)) => (plain(theirs), plain(ours)),
+        (Ok(false), ..) => return Owner::Unknown,
+        _ => return Owner::Closed,
     };
-    let account = tokio::task::spawn_blocking(look).await.ok()?;
+    let found = match sock_diag::socket(theirs, ours) {
+        Some(Socket::Of(uid)) => Owner::Uid(uid),
+        Some(Socket::Unowned) => Owner::Closed,
+        None => {
+            let scan = move || LISTS.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
+            tokio::task::spawn_blocking(scan).await.ok().flatten().map_or(Owner::Unknown, Owner::Uid)
+        }
+    };
     // A caller that broke the connection off may have left its port to another account before the kernel was asked.
-    account.filter(|_| matches!(stream.take_error(), Ok(None)))
+    if matches!(stream.take_error(), Ok(None)) { found } else { Owner::Closed }
+}
+
+impl Owner {
+    /// `None` also for a uid without a name.
+    pub async fn account(self) -> Option<Account> {
+        let Self::Uid(uid) = self else { return None };
+        tokio::task::spawn_blocking(move || named(uid)).await.ok()?
+    }
 }
 
 /// The account with this uid; `None`: this machine knows none. A directory of accounts on another machine may take long.
@@ -102,12 +123,12 @@ mod tests {
             let port = listener.local_addr().expect("bound").port();
             let caller = TcpStream::connect(("127.0.0.1", port)).await.expect("it listens");
             let (accepted, _) = listener.accept().await.expect("connected");
-            let found = behind(&accepted).await;
+            let found = owner_of(&accepted).await.account().await;
             assert_eq!(found.map(|account| account.name.to_string()), Some(own.clone()), "{at}");
             drop(caller);
             // The port may be another account's by now.
             accepted.readable().await.expect("it ended");
-            assert_eq!(behind(&accepted).await, None, "{at}");
+            assert_eq!(owner_of(&accepted).await.account().await, None, "{at}");
         }
     }
 

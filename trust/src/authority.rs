@@ -139,6 +139,8 @@ impl Authority {
             return Err(TlsError::Key);
         }
         let mut own = dated(names, role.name(), years)?;
+        // RFC 5280 requires it, and strict verifiers such as Python 3.13 check.
+        own.use_authority_key_identifier_extension = true;
         own.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let authority = of_ca()?;

@@ -8,9 +8,11 @@
 
 mod access;
 pub mod accounts;
+mod allowed;
 mod authority;
 mod invitation;
 mod pass;
+mod site;
 mod sock_diag;
 mod stream;
 #[cfg(test)]
@@ -22,9 +24,11 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use access::AccessToken;
+pub use allowed::AllowedAccounts;
 pub use authority::{Authority, Key, key_of_machine};
 pub use invitation::{Invitation, draw_secret};
 pub use pass::{ACCOUNT_MS, Holder, Pass};
+pub use site::SiteCertificate;
 pub use stream::{Accepted, Account, Met, Via, is_near};
 pub use tls::{Certificate, Connection, PLAINTEXT, Tls, TlsError, is_lasting};
 pub use verify::{is_signed, signer};

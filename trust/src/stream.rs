@@ -6,9 +6,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
@@ -77,7 +78,9 @@ impl Tls {
             let via = if is_near(&stream)? { Via::Plain } else { Via::Exposed };
             return Ok(Accepted { stream: Stream::Plain(stream), via, account: None, key: None });
         }
-        let stream = TlsAcceptor::from(self.server()?).accept(stream).await?;
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let config = self.server(handshake.client_hello().server_name())?;
+        let stream = handshake.into_stream(config).await?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let (via, key) = (Via::Tls(shown.and_then(verify::role_of)), shown.and_then(verify::key_of));
         Ok(Accepted { stream: Stream::Tls(Box::new(stream)), via, account: None, key })
@@ -90,7 +93,7 @@ impl Accepted {
         Self { stream: Stream::Plain(stream), via: Via::Plain, account: None, key: None }
     }
 
-    /// The same with the account that opened it, as [`crate::accounts::behind`] found it before anything was read.
+    /// The same with the account that opened it, as [`crate::accounts::owner_of`] found it before anything was read.
     pub fn opened_by(self, account: Option<Account>) -> Self {
         Self { account, ..self }
     }

@@ -65,7 +65,7 @@ async fn machines_know_each_other_and_a_client_knows_its_cluster() {
 async fn our_programs_agree_on_the_quick_key_exchange_at_once() {
     let authority = Authority::found().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let acceptor = tokio_rustls::TlsAcceptor::from(machine(&authority, Role::Replica).server().unwrap());
+    let acceptor = tokio_rustls::TlsAcceptor::from(machine(&authority, Role::Replica).server(None).unwrap());
     let (client, stream) =
         (Tls::of_client(authority.ca()).unwrap(), TcpStream::connect(listener.local_addr().unwrap()).await);
     let accepted = async { acceptor.accept(listener.accept().await.unwrap().0).await.unwrap() };

@@ -10,7 +10,8 @@ use rustls::crypto::ring::cipher_suite::{
 };
 use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
+use rustls::server::danger::ClientCertVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, InvalidMessage, ServerConfig};
 use tokio::net::TcpStream;
@@ -19,7 +20,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
 use crate::verify::{self, Removed, Verifier};
-use crate::{Authority, Ca, Key, Role};
+use crate::{Authority, Ca, Key, Role, SiteCertificate};
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
@@ -57,6 +58,7 @@ pub struct Tls {
     client: Arc<ClientConfig>,
     /// `None` without an own certificate.
     server: Option<Arc<ServerConfig>>,
+    site: Option<Arc<SiteCertificate>>,
     removed: Removed,
     /// Goes on in plaintext with a program that knows no TLS.
     is_lenient: bool,
@@ -109,8 +111,13 @@ impl Tls {
         client.alpn_protocols = vec![PROTOCOL.to_vec()];
         // Connections live long, and each one proves its machine anew.
         client.resumption = Resumption::disabled();
-        let server = own.map(|own| server(provider, verifier, own)).transpose()?;
-        Ok(Self { ca, client: Arc::new(client), server, removed, is_lenient: false })
+        let server = own.map(|own| server(provider, verifier, chain(own), key(own))).transpose()?;
+        Ok(Self { ca, client: Arc::new(client), server, site: None, removed, is_lenient: false })
+    }
+
+    /// Serves the operator's certificate to clients that ask for one of its names.
+    pub fn with_site(self, site: Option<Arc<SiteCertificate>>) -> Self {
+        Self { site, ..self }
     }
 
     pub fn ca(&self) -> Ca {
@@ -128,8 +135,11 @@ impl Tls {
         self.removed.has(key)
     }
 
-    pub(crate) fn server(&self) -> io::Result<Arc<ServerConfig>> {
-        self.server.clone().ok_or_else(|| io::Error::other("a program without a certificate can't serve TLS"))
+    /// `host`: the name that the client sent by SNI.
+    pub(crate) fn server(&self, host: Option<&str>) -> io::Result<Arc<ServerConfig>> {
+        let site = self.site.as_ref().and_then(|site| site.config_for(host?));
+        site.or_else(|| self.server.clone())
+            .ok_or_else(|| io::Error::other("a program without a certificate can't serve TLS"))
     }
 
     /// Begins TLS on a connection to a machine that must have this role.
@@ -153,7 +163,7 @@ impl Tls {
     deprecated,
     reason = "ring has no post-quantum key exchange, see docs/decisions/0027-a-ca-of-the-clusters-own.md"
 )]
-fn provider() -> CryptoProvider {
+pub(crate) fn provider() -> CryptoProvider {
     CryptoProvider {
         cipher_suites: vec![TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256],
         kx_groups: vec![X25519, SECP256R1, SECP384R1],
@@ -181,16 +191,17 @@ fn told(error: &io::Error) -> String {
     }
 }
 
-fn server(
+pub(crate) fn server(
     provider: Arc<CryptoProvider>,
-    verifier: Arc<Verifier>,
-    own: &Certificate,
+    verifier: Arc<dyn ClientCertVerifier>,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
 ) -> Result<Arc<ServerConfig>, TlsError> {
     let mut server = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::other)?
         .with_client_cert_verifier(verifier)
-        .with_single_cert(chain(own), key(own))
+        .with_single_cert(chain, key)
         .map_err(TlsError::other)?;
     server.alpn_protocols = vec![PROTOCOL.to_vec(), OTHER_PROTOCOL.to_vec()];
     server.send_tls13_tickets = 0;
@@ -201,6 +212,6 @@ fn chain(own: &Certificate) -> Vec<CertificateDer<'static>> {
     own.chain.iter().map(|der| CertificateDer::from(der.clone())).collect()
 }
 
-fn key(own: &Certificate) -> rustls::pki_types::PrivateKeyDer<'static> {
+fn key(own: &Certificate) -> PrivateKeyDer<'static> {
     PrivatePkcs8KeyDer::from(own.key.to_bytes()).into()
 }
