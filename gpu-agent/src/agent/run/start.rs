@@ -595,7 +595,7 @@ async fn serve_logs(
     let time = ClusterTime::default();
     let readers = Readers { tls: tls.clone(), time: time.clone() };
     let logs = Logs { attempts, inputs, cluster: Box::new(cluster), identity, readers, needs, meter };
-    logs::serve(logs, listener, lane, tls);
+    logs::serve(logs, listener, lane, tls, options.allowed_accounts.clone());
     Ok((address, time))
 }
 
