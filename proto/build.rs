@@ -5,6 +5,8 @@ use std::error::Error;
 use std::fmt::Write;
 use std::path::Path;
 
+use protox::prost::Message;
+
 const FILES: &[&str] = &[
     "common",
     "jobs",
@@ -58,6 +60,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(Path::new(&out).join("rpcs.rs"), list(&rpcs)?)?;
     std::fs::write(Path::new(&out).join("methods.rs"), methods)?;
+    let mut stripped = descriptors.clone();
+    stripped.file.iter_mut().for_each(|file| file.source_code_info = None);
+    std::fs::write(Path::new(&out).join("descriptors.bin"), stripped.encode_to_vec())?;
     let generated = tonic_prost_build::configure().bytes(".ares.v1").bytes(".etcdserverpb").bytes(".mvccpb");
     // A call moves its request dozens of times, and a job has over a kilobyte.
     let generated = generated.boxed(".ares.v1.SubmitJobRequest.job");

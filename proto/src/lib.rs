@@ -20,14 +20,19 @@ pub mod named;
 pub mod names;
 mod nodes;
 mod permit;
+mod ready;
 pub mod reason;
 pub mod restore;
 pub mod retry;
 pub mod rpc;
 mod secret;
+pub mod server;
 mod sought;
 pub mod trace;
 pub mod wire;
+
+/// The encoded `FileDescriptorSet` of all services, for gRPC reflection.
+pub static FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
 /// Messages and services, as generated.
 pub mod v1 {

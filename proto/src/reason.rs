@@ -92,6 +92,7 @@ reasons! {
     MACHINE_REMOVED Unauthenticated "type ares invite on a replica's machine (with --replica for a replica), and the command that it prints on this one";
     TENANT_DENIED PermissionDenied "name another --tenant: ares tenant list; operators let people in with ares tenant set TENANT --members +NAME";
     HTTP_REFUSED PermissionDenied "call a replica by its address, from a program or a page of its own; on another machine use ares, or read only";
+    ACCOUNT_DENIED PermissionDenied "ask the owner of this cluster, or start your own with ares dev";
 }
 
 /// The reason with this name.

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::future::ready;
-use futures::{Stream, StreamExt};
+use futures::Stream;
+use proto::server::{self, Port};
 use proto::v1::agent_files_server::AgentFilesServer;
 use proto::v1::agent_logs_server::{AgentLogs, AgentLogsServer};
 use proto::v1::agent_steps_server::AgentStepsServer;
@@ -22,15 +22,14 @@ use proto::v1::{
 };
 use proto::{error, reason};
 use rustix::fs::{OFlags, SeekFrom, seek};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::block_in_place;
-use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::InterceptorLayer;
-use tonic::transport::Server;
 use tonic::{Code, Request, Response, Status, Streaming};
-use trust::{Accepted, Met, Role, Tls, Via, accounts};
+use trust::{AllowedAccounts, Met, Role, Tls, Via};
 
 use super::attempts::{Attempts, is_held};
 use super::input::Inputs;
@@ -67,17 +66,14 @@ pub struct Logs {
 }
 
 /// Serves logs, input, left files and steps on the agent's port. `tls`: of a secure cluster.
-pub fn serve(logs: Logs, listener: TcpListener, lane: &Handle, tls: Option<Tls>) {
+pub fn serve(logs: Logs, listener: TcpListener, lane: &Handle, tls: Option<Tls>, allowed: AllowedAccounts) {
     let logs = Arc::new(logs);
-    let serving = Server::builder()
-        // Without probes, a reader whose machine vanished would hold file descriptors forever.
-        .http2_keepalive_interval(Some(READER_ASKED))
-        .http2_keepalive_timeout(Some(READER_ASKED))
+    let serving = server::builder(READER_ASKED, READER_ASKED)
         .layer(InterceptorLayer::new(admit(tls.clone())))
         .add_service(AgentLogsServer::from_arc(logs.clone()))
         .add_service(AgentFilesServer::from_arc(logs.clone()))
         .add_service(AgentStepsServer::from_arc(logs))
-        .serve_with_incoming(readers(listener, tls));
+        .serve_with_incoming(server::incoming(listener, Port::Agent, tls, allowed));
     lane.spawn(async move {
         if let Err(error) = serving.await {
             tracing::error!(%error, "the log service ended");
@@ -85,31 +81,11 @@ pub fn serve(logs: Logs, listener: TcpListener, lane: &Handle, tls: Option<Tls>)
     });
 }
 
-/// Connections that are being made at once.
-const GREETED: usize = 64;
-/// How long a reader has to begin TLS.
-const GREETS: Duration = Duration::from_secs(10);
-
-fn readers(listener: TcpListener, tls: Option<Tls>) -> impl Stream<Item = io::Result<Accepted>> {
-    let greet = move |stream: io::Result<TcpStream>| {
-        let tls = tls.clone();
-        async move {
-            let stream = stream.ok()?;
-            stream.set_nodelay(true).ok()?;
-            let Some(tls) = tls else { return Some(Ok(Accepted::plain(stream))) };
-            // A directory of accounts on another machine may not answer.
-            let account = tokio::time::timeout(GREETS, accounts::behind(&stream)).await.unwrap_or_default();
-            let accepted = tokio::time::timeout(GREETS, tls.accept(stream)).await.ok()?.ok()?;
-            Some(Ok(accepted.opened_by(account)))
-        }
-    };
-    TcpListenerStream::new(listener).map(greet).buffer_unordered(GREETED).filter_map(ready)
-}
-
 /// Refuses readers that would get output in plaintext on another machine. Of the cluster's machines only replicas call here,
 /// until they are removed.
 fn admit(tls: Option<Tls>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
-    move |request| {
+    move |mut request| {
+        server::admit(request.extensions_mut())?;
         let met = request.extensions().get::<Met>().filter(|met| met.via != Via::Exposed);
         let met = met.ok_or_else(error::tls_needed)?;
         let is_shut_out = |key| tls.as_ref().is_some_and(|tls| tls.has_shut_out(key));

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use http_body_util::BodyExt;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::uri::InvalidUri;
@@ -23,10 +24,14 @@ pub use connector::encrypt;
 /// A silent connection is pinged after this time, and closed if the ping takes as long again.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Calls on one connection. At the server's limit, new calls would wait behind streams that never end, such as those of
+/// agents that a follower relays.
+const CALLS_PER_CONNECTION: usize = crate::server::MAX_STREAMS as usize / 2;
+
 /// The body of a response.
 pub type Received = Body;
 
-/// Connects on first use, and reconnects after a failure. Clones share the connection.
+/// Connects on first use, and reconnects after a failure. Clones share the connection; another one opens when it is full.
 #[derive(Clone)]
 pub struct Channel(Arc<Shared>);
 
@@ -34,22 +39,26 @@ struct Shared {
     endpoint: Endpoint,
     connect_timeout: Duration,
     tls: Option<(Tls, Role)>,
-    channel: Mutex<Option<transport::Channel>>,
+    /// Each call in flight holds a reference to its channel.
+    channels: Mutex<Vec<Arc<transport::Channel>>>,
 }
 
 impl Shared {
     /// tonic's channel needs a task on a runtime. A client may be created outside a runtime, or outlive one, so the first call
     /// creates that channel, and a later one replaces it if its task is gone.
-    fn channel(&self) -> transport::Channel {
-        let mut current = self.channel.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(mut channel) = current.clone()
-            && !matches!(channel.ready().now_or_never(), Some(Err(_)))
-        {
-            return channel;
+    fn channel(&self) -> Arc<transport::Channel> {
+        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        while let Some(at) = channels.iter().position(|channel| Arc::strong_count(channel) <= CALLS_PER_CONNECTION) {
+            if !matches!((*channels[at]).clone().ready().now_or_never(), Some(Err(_))) {
+                return channels[at].clone();
+            }
+            channels.remove(at);
         }
         let (timeout, tls) = (self.connect_timeout, self.tls.clone());
         let connector = service_fn(move |uri| connector::connect(uri, timeout, tls.clone()));
-        current.insert(self.endpoint.connect_with_connector_lazy(connector)).clone()
+        let channel = Arc::new(self.endpoint.connect_with_connector_lazy(connector));
+        channels.push(channel.clone());
+        channel
     }
 }
 
@@ -70,7 +79,7 @@ impl Channel {
             .keep_alive_while_idle(true)
             .http2_keep_alive_interval(interval)
             .keep_alive_timeout(interval);
-        Ok(Self(Arc::new(Shared { endpoint, connect_timeout, tls, channel: Mutex::default() })))
+        Ok(Self(Arc::new(Shared { endpoint, connect_timeout, tls, channels: Mutex::default() })))
     }
 }
 
@@ -86,7 +95,16 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let shared = self.0.clone();
-        async move { shared.channel().oneshot(request).await.map_err(|error| Status::from_error(Box::new(error))) }
-            .boxed()
+        async move {
+            let channel = shared.channel();
+            let response = (*channel).clone().oneshot(request).await;
+            let response = response.map_err(|error| Status::from_error(Box::new(error)))?;
+            let hold_channel = move |status: Status| {
+                let _in_use = &channel;
+                status
+            };
+            Ok(response.map(|body| Body::new(body.map_err(hold_channel))))
+        }
+        .boxed()
     }
 }

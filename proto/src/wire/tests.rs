@@ -114,6 +114,24 @@ async fn reached(channel: &Channel, listener: &TcpListener) -> Served {
 }
 
 #[tokio::test]
+async fn endless_streams_do_not_block_later_calls() {
+    use crate::server::{self, MAX_STREAMS, Port};
+
+    let (channel, listener) = pair(PATIENCE).await;
+    let endless = service_fn(|_| async { Ok::<_, Status>(Response::new(of_pieces(futures::stream::pending()))) });
+    let incoming = server::incoming(listener, Port::Api, None, trust::AllowedAccounts::All);
+    tokio::spawn(server::builder(PATIENCE, PATIENCE).serve_with_incoming(endless, incoming));
+    let mut open = Vec::new();
+    for _ in 0..=MAX_STREAMS {
+        let call = channel.clone().oneshot(Request::post("/a/b").body(Body::empty()).unwrap());
+        open.push(tokio::time::timeout(PATIENCE, call).await.expect("it does not wait").unwrap());
+    }
+    drop(open);
+    let references: Vec<_> = channel.0.channels.lock().unwrap().iter().map(Arc::strong_count).collect();
+    assert_eq!(references, [1, 1, 1]);
+}
+
+#[tokio::test]
 async fn calls_beyond_the_servers_limit_wait_on_the_one_connection() {
     let (channel, _listener, mut served) = connected(PATIENCE).await;
     let calls: Vec<_> = (0..300).map(|number| ask(&channel, saying(&number.to_string()))).collect();

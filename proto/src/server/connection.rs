@@ -1,0 +1,97 @@
+//! An accepted connection, which fails unless the client begins HTTP in time.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Sleep;
+use tonic::transport::server::Connected;
+use trust::accounts::Owner;
+use trust::{Accepted, Met};
+
+/// The length of the HTTP/2 preface, for which hyper waits without a timeout. After it, keep-alive pings or the header
+/// timeout of HTTP/1 apply.
+const PREFACE_BYTES: usize = 24;
+
+pub struct Connection {
+    stream: Accepted,
+    denied: Option<Owner>,
+    /// Bytes that must arrive before the deadline.
+    missing: usize,
+    deadline: Pin<Box<Sleep>>,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// The request extension that [`admit`](super::admit) reads.
+#[derive(Clone)]
+pub struct ConnectionInfo {
+    pub(super) met: Met,
+    pub(super) denied: Option<Owner>,
+}
+
+impl Connection {
+    /// `denied`: the client's account, if it is not allowed.
+    pub(super) fn new(
+        stream: Accepted,
+        denied: Option<Owner>,
+        timeout: Duration,
+        permit: OwnedSemaphorePermit,
+    ) -> Self {
+        Self {
+            stream,
+            denied,
+            missing: PREFACE_BYTES,
+            deadline: Box::pin(tokio::time::sleep(timeout)),
+            _permit: permit,
+        }
+    }
+}
+
+impl Connected for Connection {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> ConnectionInfo {
+        ConnectionInfo { met: self.stream.connect_info(), denied: self.denied }
+    }
+}
+
+impl AsyncRead for Connection {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = into.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, into);
+        self.missing = self.missing.saturating_sub(into.filled().len() - before);
+        if read.is_pending() && self.missing > 0 && self.deadline.as_mut().poll(cx).is_ready() {
+            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        }
+        read
+    }
+}
+
+impl AsyncWrite for Connection {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+}

@@ -1,0 +1,175 @@
+//! Accepts connections. Their number is limited, so that a port scanner can't use up the process's file descriptors.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::stream::BoxStream;
+use futures::{StreamExt, future};
+use rustix::process::{Resource, getrlimit};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_stream::wrappers::TcpListenerStream;
+use trust::accounts::{self, Owner};
+use trust::{Accepted, AllowedAccounts, Tls};
+
+use super::Connection;
+
+/// For each of the account lookup, the TLS handshake and the HTTP/2 preface.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same while more than half of the connections are taken.
+const CROWDED_TIMEOUT: Duration = Duration::from_secs(1);
+/// Between two log lines about refused connections.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// After a failed `accept`, as when file descriptors have run out.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy)]
+pub enum Port {
+    /// A replica's, for clients and agents.
+    Api,
+    /// A replica's, for other replicas.
+    Peers,
+    Agent,
+}
+
+impl Port {
+    /// Most connections, for a process that may open so many files. Each agent holds one.
+    fn connections(self, files: u64) -> u64 {
+        match self {
+            Port::Api => files - (files / 2).min(4_096),
+            Port::Agent => files / 2,
+            Port::Peers => (files / 4).min(2_048),
+        }
+    }
+}
+
+/// Binds the port of clients and agents. As many connections may wait there as the kernel allows, since all agents come at once to a
+/// new leader. With the library's 128 most would be dropped, and their agents would take the leader for unreachable.
+pub async fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
+    let listener = TcpListener::bind(addr).await?;
+    rustix::net::listen(&listener, i32::MAX)?;
+    Ok(listener)
+}
+
+/// Accepts connections, as long as enough file descriptors are left. `tls`: of a secure cluster.
+pub fn incoming(
+    listener: TcpListener,
+    port: Port,
+    tls: Option<Tls>,
+    allowed: AllowedAccounts,
+) -> BoxStream<'static, io::Result<Connection>> {
+    let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+    let most = usize::try_from(port.connections(files)).unwrap_or(usize::MAX).clamp(1, Semaphore::MAX_PERMITS);
+    let (permits, mut logged) = (Arc::new(Semaphore::new(most)), None);
+    let acceptor = Arc::new(Acceptor { tls, allowed });
+    let handshakes = TcpListenerStream::new(listener).filter_map(back_off).filter_map(move |stream| {
+        let timeout = if permits.available_permits() < most / 2 { CROWDED_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+        let permit = permits.clone().try_acquire_owned().inspect_err(|_| log_refusal(&mut logged, &stream, most));
+        future::ready(permit.ok().map(|permit| acceptor.clone().handshake(stream, timeout, permit)))
+    });
+    handshakes.buffer_unordered(most).filter_map(future::ready).map(Ok).boxed()
+}
+
+async fn back_off(accepted: io::Result<TcpStream>) -> Option<TcpStream> {
+    if let Err(error) = &accepted {
+        tracing::debug!(%error, "accept failed");
+        tokio::time::sleep(ACCEPT_BACKOFF).await;
+    }
+    accepted.ok()
+}
+
+struct Acceptor {
+    tls: Option<Tls>,
+    allowed: AllowedAccounts,
+}
+
+impl Acceptor {
+    /// Finds out which account or machine calls. `None`: the connection ended, or showed another cluster's certificate.
+    async fn handshake(
+        self: Arc<Self>,
+        stream: TcpStream,
+        timeout: Duration,
+        permit: OwnedSemaphorePermit,
+    ) -> Option<Connection> {
+        // tonic does not apply its own setting to connections that are handed to it.
+        if let Err(error) = stream.set_nodelay(true) {
+            tracing::debug!(%error, "TCP_NODELAY was not set");
+        }
+        let needs_owner = self.tls.is_some() || self.allowed != AllowedAccounts::All;
+        let owner = if needs_owner { accounts::owner_of(&stream).await } else { Owner::Unknown };
+        let denied = (!self.allowed.allows(owner)).then_some(owner);
+        let Some(tls) = &self.tls else {
+            return Some(Connection::new(Accepted::plain(stream), denied, timeout, permit));
+        };
+        // A directory service on another machine may not respond.
+        let account = tokio::time::timeout(timeout, owner.account()).await.unwrap_or_default();
+        let from = stream.peer_addr();
+        let accepted = tokio::time::timeout(timeout, tls.accept(stream)).await.unwrap_or_else(|late| Err(late.into()));
+        let stream = accepted.inspect_err(|error| tracing::debug!(%error, ?from, "a handshake failed")).ok()?;
+        Some(Connection::new(stream.opened_by(account), denied, timeout, permit))
+    }
+}
+
+fn log_refusal(logged: &mut Option<Instant>, stream: &TcpStream, most: usize) {
+    if logged.is_none_or(|logged| logged.elapsed() >= LOG_INTERVAL) {
+        *logged = Some(Instant::now());
+        let from = stream.peer_addr().map(|addr| addr.to_string()).unwrap_or_default();
+        tracing::error!(
+            from,
+            most,
+            "connections are refused: as many as the limit of open files allows are open. Raise it (LimitNOFILE of a systemd unit), or look for \
+             the client that opens them"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[test]
+    fn connections_leave_files_for_the_disk() {
+        let left = |files| files - Port::Api.connections(files) - Port::Peers.connections(files);
+        assert_eq!([64, 1_024, 8_192, 20_000, 524_288].map(left), [16, 256, 2_048, 2_048, 2_048]);
+    }
+
+    #[tokio::test]
+    async fn a_crowd_of_connections_waits_for_a_busy_replica() {
+        const CROWD: usize = 300;
+        let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap_or_default();
+        if !allowed.trim().parse().is_ok_and(|allowed: usize| allowed >= CROWD) {
+            return eprintln!(
+                "SKIPPED: a_crowd_of_connections_waits_for_a_busy_replica: net.core.somaxconn is too low"
+            );
+        }
+        let listener = listen(([127, 0, 0, 1], 0).into()).await.unwrap();
+        for number in 0..CROWD {
+            // It keeps its place in the queue when it is closed.
+            let opened = std::net::TcpStream::connect_timeout(&listener.local_addr().unwrap(), HANDSHAKE_TIMEOUT);
+            assert!(opened.is_ok(), "connection {number}: {opened:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_may_be_idle_only_after_the_preface() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (permits, timeout) = (Arc::new(Semaphore::new(1)), Duration::from_millis(50));
+        for sent in [0, 1, 23, 24] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            client.write_all(&[0; 24][..sent]).await.unwrap();
+            let (stream, _) = listener.accept().await.unwrap();
+            if sent > 0 {
+                stream.readable().await.unwrap();
+            }
+            let permit = permits.clone().try_acquire_owned().expect("the previous connection released it");
+            let mut connection = Connection::new(Accepted::plain(stream), None, timeout, permit);
+            let read = tokio::time::timeout(timeout * 4, connection.read_exact(&mut [0; 25])).await;
+            let error = read.ok().map(|read| read.unwrap_err().kind());
+            assert_eq!(error, (sent < 24).then_some(io::ErrorKind::TimedOut), "{sent} bytes");
+        }
+    }
+}
