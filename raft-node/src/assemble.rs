@@ -239,14 +239,13 @@ fn start_server(service: PeerService, given: &Given, listener: TcpListener) -> o
     let (stop, stopped) = oneshot::channel::<()>();
     let service =
         PeerServer::new(service).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE);
-    let server = tonic::transport::Server::builder()
+    let allowed = options.allowed_accounts.clone();
+    let server = proto::server::builder(Duration::from_secs(5), sockets::KEEP_ALIVE_WITHIN)
         .layer(auth)
-        .http2_keepalive_interval(Some(Duration::from_secs(5)))
-        .http2_keepalive_timeout(Some(sockets::KEEP_ALIVE_WITHIN))
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20);
     tokio::spawn(async move {
-        let serve = server.serve_with_incoming(service, sockets::incoming(listener, tls));
+        let serve = server.serve_with_incoming(service, sockets::incoming(listener, tls, allowed));
         tokio::select! {
             served = serve => if let Err(err) = served { tracing::error!(%err, "the peer server ended") },
             _ = stopped => {}

@@ -89,6 +89,7 @@ impl AuthLayer {
     }
 
     fn admit(&self, request: &mut Request<Body>) -> Result<(), Status> {
+        proto::server::admit(request.extensions_mut())?;
         let (path, headers, met) = (request.uri().path(), request.headers(), request.extensions().get::<Met>());
         self.check_port(headers)?;
         let rpc = Rpc::at(path);

@@ -322,8 +322,8 @@ impl Home {
     /// Refuses a directory that holds anything but what may be there before a replica: its own small files, the process's
     /// logs, and what a file system or an account brings along.
     pub(crate) fn check_empty(&self) -> Result<(), IdentityError> {
-        const BEFORE: [&str; 7] =
-            [LOCK, "env", "ca.pem", "join-token", "old-join-token", "addresses.json", "lost+found"];
+        const BEFORE: [&str; 8] =
+            [LOCK, "env", "ca.pem", "join-token", "old-join-token", "addresses.json", "allowed-accounts", "lost+found"];
         let may_be = |name: &str| {
             let ends = [".new", ".log", ".pid", ".unfinished"];
             name.starts_with('.') || BEFORE.contains(&name) || ends.iter().any(|end| name.ends_with(end))

@@ -18,8 +18,6 @@ pub mod api;
 mod assemble;
 mod auth;
 pub mod backup;
-#[cfg_attr(feature = "simulated", allow(unused_imports, reason = "replicas meet in the simulator's network"))]
-mod callers;
 mod clocks;
 mod hard_links;
 pub mod identity;

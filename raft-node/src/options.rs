@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use proto::Secret;
 use statemachine::storage::Cause;
-use trust::{Ca, Tls};
+use trust::{AllowedAccounts, Ca, Tls};
 
 use crate::identity::IdentityError;
 use crate::log;
@@ -30,6 +30,7 @@ pub struct Options {
     pub secure: bool,
     /// To join a secure cluster: its CA.
     pub ca: Option<Ca>,
+    pub allowed_accounts: AllowedAccounts,
     /// Accepts a copied or restored directory as the replica's own, whatever it lacks.
     pub accept_copy: bool,
     /// Log entries between two snapshots.
@@ -50,6 +51,7 @@ impl Options {
             insecure: false,
             secure: false,
             ca: None,
+            allowed_accounts: AllowedAccounts::All,
             accept_copy: false,
             snapshot_entries: settings::SNAPSHOT_ENTRIES,
             log: log::Options::default(),

@@ -26,11 +26,11 @@ use crate::small_files::{self, TOKEN_FILE};
 use addresses::{
     Addresses, DEFAULT_LISTEN, DEFAULT_PEER_LISTEN, Place, last_addresses, noted_addresses, refuse_hidden,
 };
-use files::{find_token, follow_addresses, follow_members, keep_files};
+use files::{find_token, follow_addresses, follow_members, keep_files, save_accounts, saved_accounts};
 
 pub(crate) use addresses::{last_peer, note_addresses, reached};
 pub(crate) use files::{hand_down_token, inherit, keep_old_token};
-pub use options::{Mode, Options, ServerError};
+pub use options::{Access, Mode, Options, ServerError};
 
 /// How long calls under way may take at a stop.
 const DRAIN: Duration = Duration::from_secs(1);
@@ -72,6 +72,12 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     if options.mode == Mode::Bootstrap && !options.insecure && !options.secure {
         options.secure = is_beyond_loopback(&api_place.listen).await || is_beyond_loopback(&peer_place.listen).await;
     }
+    if options.access.site.certificate.is_some() && !options.is_secure() {
+        return Err(ServerError::listen(&api_place.listen, &"--tls-cert needs a secure cluster, and this one is open"));
+    }
+    if options.access.accounts.is_none() {
+        options.access.accounts = saved_accounts(&options.dir)?;
+    }
     let bound = bind(&api_place.listen, &options).await;
     let (listener, listen_api) = bound.map_err(|error| unless_in_use(&options.dir, error))?;
     let api_addr = api_place.reached(&listen_api);
@@ -83,6 +89,13 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let replica = start_replica(&options, &peer_place, &api_addr, &token).await?;
     let clients = Port { listens: listen_api, is_advertised: api_place.host.is_some() };
     let replicas = Port { listens: replica.peer_listens().to_owned(), is_advertised: peer_place.host.is_some() };
+    save_accounts(&options.dir, options.access.accounts.as_ref())?;
+    if options.access.accounts.is_none() && !replica.is_secure() {
+        tracing::warn!(
+            "this cluster is open: every account that reaches it can run commands on its machines. On a single machine, start replicas and \
+             agents with --allow-accounts own; --allow-accounts all silences this warning"
+        );
+    }
     keep_files(&options.dir, &replica, (&clients, &replicas), &token)?;
 
     let mut tasks = JoinSet::new();
@@ -95,7 +108,7 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let api = Api::new(replica.clone(), board, token.clone());
     tasks.spawn(api.touch.clone().keep(replica.clone()));
     tasks.spawn(api::refusals::tell(api.clone()));
-    let served = api::serve(listener, api).map_err(|error| ServerError::listen(&api_addr, &error))?;
+    let served = api::serve(listener, api, options.access).map_err(|error| ServerError::listen(&api_addr, &error))?;
     Ok(Running { replica, join_token: token, api_addr, served, leader, tasks })
 }
 
@@ -130,6 +143,7 @@ async fn start_replica(options: &Options, peer: &Place, api: &str, token: &Secre
         start.join_token = token.clone();
         start.insecure = options.insecure;
         start.secure = options.is_secure();
+        start.allowed_accounts = options.access.accounts.clone().unwrap_or_default();
         start.ca = options.ca;
         start.accept_copy = options.accept_copy;
         start.snapshot_entries = options.snapshot_entries.unwrap_or(start.snapshot_entries);
@@ -213,7 +227,7 @@ async fn bind(addr: &str, options: &Options) -> Result<(TcpListener, String), Se
         }
         tracing::warn!(%socket, "clients and agents talk in the clear on an address beyond loopback");
     }
-    let listener = crate::callers::listen(socket).await.map_err(|error| match error.kind() {
+    let listener = proto::server::listen(socket).await.map_err(|error| match error.kind() {
         std::io::ErrorKind::AddrNotAvailable => {
             refused("this machine does not have it: name one that it has with --listen and --peer-listen".to_owned())
         }

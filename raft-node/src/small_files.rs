@@ -15,7 +15,8 @@ use crate::{keys, peers};
 const LOOK: Duration = Duration::from_secs(5);
 /// The same after one that failed: a disk that stays full must not get a line each time.
 const LOOK_AFTER_ERROR: Duration = Duration::from_secs(60);
-const NAMES: [&str; 7] = [identity::IDENTITY, keys::FILE, peers::FILE, TOKEN_FILE, ADDRESS_FILE, ENV_FILE, CA_FILE];
+const NAMES: [&str; 8] =
+    [identity::IDENTITY, keys::FILE, peers::FILE, TOKEN_FILE, ADDRESS_FILE, ENV_FILE, CA_FILE, ACCOUNTS_FILE];
 /// The cluster's join token, in the replica's directory.
 pub(crate) const TOKEN_FILE: &str = "join-token";
 /// The replica's last addresses, in its directory: the other replicas know them.
@@ -24,6 +25,8 @@ pub(crate) const ADDRESS_FILE: &str = "addresses.json";
 pub(crate) const ENV_FILE: &str = "env";
 /// The certificate of a secure cluster's CA, for other programs.
 pub(crate) const CA_FILE: &str = "ca.pem";
+/// The last value of `--allow-accounts`.
+pub(crate) const ACCOUNTS_FILE: &str = "allowed-accounts";
 
 /// The files as they were at the last look.
 struct Files {

@@ -8,15 +8,14 @@ use futures::Stream;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use proto::names::{self, Names};
+use proto::server::{self, Connection, Port};
 use proto::wire::encrypt;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tower::util::{MapResponse, ServiceExt};
-use trust::{Role, Tls};
+use trust::{AllowedAccounts, Role, Tls};
 
 pub use tokio::net::TcpListener;
-
-use crate::callers::{self, Caller};
 
 /// Data must reach the other machine's kernel within this time. Otherwise the link counts as cut, and the connection is
 /// replaced.
@@ -55,6 +54,10 @@ pub async fn opens(addr: &str, within: Duration) -> bool {
 }
 
 /// Accepts connections of other replicas.
-pub fn incoming(listener: TcpListener, tls: Option<Tls>) -> impl Stream<Item = io::Result<Caller>> {
-    callers::incoming(listener, callers::Port::Peers, tls)
+pub fn incoming(
+    listener: TcpListener,
+    tls: Option<Tls>,
+    allowed: AllowedAccounts,
+) -> impl Stream<Item = io::Result<Connection>> {
+    server::incoming(listener, Port::Peers, tls, allowed)
 }

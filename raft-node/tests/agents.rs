@@ -149,6 +149,7 @@ async fn options(dir: &TempDir, mode: Mode) -> Options {
         insecure: false,
         snapshot_entries: None,
         mail_program: None,
+        access: Default::default(),
         accept_copy: false,
         secure: false,
         ca: None,

@@ -44,6 +44,7 @@ fn options(dir: &Path, mode: Mode, token: Option<&str>) -> Options {
         insecure: false,
         snapshot_entries: None,
         mail_program: None,
+        access: Default::default(),
         accept_copy: false,
         secure: false,
         ca: None,

@@ -45,6 +45,7 @@ impl Place {
             insecure: false,
             snapshot_entries: None,
             mail_program: None,
+            access: Default::default(),
             accept_copy: false,
             secure: false,
             ca: None,

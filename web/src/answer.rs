@@ -37,7 +37,10 @@ pub(crate) fn streamed(
 ) -> Response<Body> {
     let data = data.try_filter(|bytes| future::ready(!bytes.is_empty()));
     let frames = data.map_ok(Frame::data).map_err(|problem| tonic::Status::unavailable(problem.detail));
-    of_body(StatusCode::OK, kind, Body::new(StreamBody::new(frames)))
+    let mut response = of_body(StatusCode::OK, kind, Body::new(StreamBody::new(frames)));
+    // nginx buffers responses without this.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
 }
 
 /// An answer that nothing keeps, and no browser takes for a page.

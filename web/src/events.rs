@@ -1,21 +1,18 @@
 //! Changes of the keyspace as server-sent events. Each message has its revision as id, so a reader that comes back says where
 //! it stopped, and goes on there at any replica.
 
-use std::convert::Infallible;
 use std::future::ready;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use http_body::Frame;
-use http_body_util::StreamBody;
 use proto::{reason, v1};
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Streaming;
 use tonic::body::Body;
-use tonic::codegen::http::{Response, StatusCode};
+use tonic::codegen::http::Response;
 
 use crate::asked::Asked;
 use crate::calls::Calls;
@@ -76,8 +73,7 @@ pub(crate) async fn watch(asked: &Asked, common: &Common) -> Result<Response<Bod
     };
     let changes = asked.calls.read(call).await?;
     let first = format!("retry: {AGAIN_MS}\nid: {seen}\n\n");
-    let body = StreamBody::new(messages(first, changes, jobs, place));
-    Ok(answer::of_body(StatusCode::OK, KIND, Body::new(body)))
+    Ok(answer::streamed(KIND, messages(first, changes, jobs, place)))
 }
 
 /// The newest revision.
@@ -95,12 +91,12 @@ fn messages(
     changes: Streaming<v1::WatchReply>,
     jobs: Option<Vec<v1::IdRange>>,
     place: OwnedSemaphorePermit,
-) -> impl Stream<Item = Result<Frame<Bytes>, Infallible>> {
+) -> impl Stream<Item = Result<Bytes, Problem>> {
     let later = stream::unfold((changes, jobs, place), |(mut changes, jobs, place)| async move {
         let text = next(&mut changes, jobs.as_deref()).await?;
         Some((text, (changes, jobs, place)))
     });
-    stream::once(ready(first)).chain(later).map(|text| Ok::<_, Infallible>(Frame::data(Bytes::from(text))))
+    stream::once(ready(first)).chain(later).map(|text| Ok(Bytes::from(text)))
 }
 
 /// `None`: the stream has ended. The reader comes back, here or at another replica, and is told what is wrong.

@@ -3,29 +3,83 @@
 
 use std::net::IpAddr;
 
-use proto::reason;
-use tonic::codegen::http::header::{HOST, ORIGIN};
+use proto::{error, reason, server};
+use tonic::Status;
+use tonic::codegen::http::header::{CONTENT_TYPE, HOST, ORIGIN};
 use tonic::codegen::http::request::Parts;
-use tonic::codegen::http::{Method, StatusCode};
-use trust::Met;
+use tonic::codegen::http::{HeaderMap, Method, StatusCode, Version};
+use trust::{Met, Via};
 
 use crate::layer::Host;
 use crate::problem::Problem;
+use crate::{PublicUrl, Site};
+
+/// The check of every request at a replica's client port, before any dispatch.
+pub(crate) fn admit(host: &dyn Host, site: &Site, parts: &mut Parts) -> Result<(), Status> {
+    server::admit(&mut parts.extensions)?;
+    if is_native_grpc(parts) {
+        return Ok(());
+    }
+    if is_probe(parts) {
+        // Load balancers probe with any Host or none, and in plaintext. A probe has no identity to borrow.
+        parts.extensions.insert(Met { from: None, via: Via::Plain, key: None, account: None });
+        return Ok(());
+    }
+    check_site(host, site, parts)?;
+    if is_grpc(&parts.headers) && !may_change(host, parts) {
+        return Err(error::refusal(
+            reason::HTTP_REFUSED,
+            "this cluster is open: gRPC from other machines needs HTTP/2",
+        ));
+    }
+    if let Some(url) = &site.public_url {
+        // The socket may be the proxy's, whose account says nothing about the client.
+        if let Some(met) = parts.extensions.get_mut::<Met>() {
+            met.account = None;
+        }
+        parts.headers.remove(proto::client::CALLER);
+        parts.extensions.insert(url.clone());
+    }
+    Ok(())
+}
+
+pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
+    headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// A call of a gRPC library, which may use any alias of the replica. No page can send one: browsers add `Origin` to each POST.
+pub(crate) fn is_native_grpc(parts: &Parts) -> bool {
+    parts.version == Version::HTTP_2
+        && parts.method == Method::POST
+        && is_grpc(&parts.headers)
+        && !parts.headers.contains_key(ORIGIN)
+}
+
+fn is_probe(parts: &Parts) -> bool {
+    ["/livez", "/readyz"].contains(&parts.uri.path()) && !is_grpc(&parts.headers) && !parts.headers.contains_key(ORIGIN)
+}
 
 /// Refuses a request that another site's page may have sent. An attacker's own name may lead to a replica, but no name is
 /// needed: so the request must be for an address, or for a name of this replica.
-pub(crate) fn check_site(host: &dyn Host, parts: &Parts) -> Result<(), Problem> {
-    let said = |name| parts.headers.get(name).and_then(|value| value.to_str().ok());
+pub(crate) fn check_site(host: &dyn Host, site: &Site, parts: &Parts) -> Result<(), Status> {
     let meant = meant(parts);
     let (name, names) = (host_of(meant), names(host));
-    if !is_address(name) && !names.iter().any(|own| own.eq_ignore_ascii_case(name)) {
-        let what = format!("Host: {meant:?}; this replica is {}, or an address", names.join(", "));
-        return Err(refused(what));
+    if !is_address(name) && !names.iter().any(|own| own.eq_ignore_ascii_case(name)) && !site.has_host(name) {
+        let what = format!(
+            "Host: {meant:?}; this replica is {}, or an address; ares server --public-url adds a name",
+            names.join(", ")
+        );
+        return Err(error::refusal(reason::HTTP_REFUSED, what));
     }
-    match said(ORIGIN) {
-        Some(origin) if origin.split_once("://").is_none_or(|(_, site)| !site.eq_ignore_ascii_case(meant)) => {
-            Err(refused(format!("Origin: {origin:?}; pages of other sites may not call {meant}")))
-        }
+    let is_own = |origin: &str| {
+        origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(meant))
+            || site.public_url.as_ref().is_some_and(|url| url.origin == origin)
+    };
+    match parts.headers.get(ORIGIN) {
+        Some(origin) if !origin.to_str().is_ok_and(is_own) => Err(error::refusal(
+            reason::HTTP_REFUSED,
+            format!("Origin: {origin:?}; pages of other sites may not call {meant}"),
+        )),
         _ => Ok(()),
     }
 }
@@ -36,12 +90,20 @@ fn meant(parts: &Parts) -> &str {
     parts.uri.authority().map(|authority| authority.as_str()).or_else(said).unwrap_or_default()
 }
 
+/// Whether the request came over TLS, which a proxy on this machine may have terminated.
 pub(crate) fn is_encrypted(parts: &Parts) -> bool {
-    parts.extensions.get::<Met>().is_some_and(|met| matches!(met.via, trust::Via::Tls(_)))
+    parts.extensions.get::<Met>().is_some_and(|met| match met.via {
+        Via::Tls(_) => true,
+        Via::Plain => parts.extensions.get::<PublicUrl>().is_some_and(PublicUrl::is_https),
+        Via::Exposed => false,
+    })
 }
 
 /// The replica as the caller addresses it, such as `http://localhost:7401`.
 pub(crate) fn site(parts: &Parts) -> String {
+    if let Some(url) = parts.extensions.get::<PublicUrl>() {
+        return url.to_string();
+    }
     format!("{}://{}", if is_encrypted(parts) { "https" } else { "http" }, meant(parts))
 }
 
@@ -87,8 +149,7 @@ fn host_of(authority: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use tonic::codegen::http::{HeaderMap, Request};
-    use trust::Via;
+    use tonic::codegen::http::Request;
 
     use super::*;
 
@@ -132,8 +193,9 @@ mod tests {
     #[test]
     fn a_request_is_for_an_address_or_a_name_of_the_replica() {
         let replica = Replica { is_secure: true };
-        let admits =
-            |headers: &[(&'static str, &str)]| check_site(&replica, &parts(Method::GET, headers, "127.0.0.1")).is_ok();
+        let admits = |headers: &[(&'static str, &str)]| {
+            check_site(&replica, &Site::default(), &parts(Method::GET, headers, "127.0.0.1")).is_ok()
+        };
         for own in ["127.0.0.1:7401", "[::1]:7401", "10.1.2.3", "localhost:7401", "GPU-1:7401", "gpu-1.lan:7401"] {
             assert!(admits(&[("host", own)]), "{own}");
             let page = format!("http://{own}");
@@ -148,6 +210,14 @@ mod tests {
             assert!(!admits(&[("host", foreign)]), "{foreign}");
         }
         assert!(!admits(&[]));
+    }
+
+    #[test]
+    fn a_content_type_does_not_open_an_open_cluster_to_remote_http() {
+        let mut request = parts(Method::POST, &[("host", "gpu-1"), ("content-type", "application/grpc")], "10.0.0.9");
+        assert!(admit(&Replica { is_secure: false }, &Site::default(), &mut request).is_err());
+        request.version = Version::HTTP_2;
+        assert!(admit(&Replica { is_secure: false }, &Site::default(), &mut request).is_ok());
     }
 
     #[test]

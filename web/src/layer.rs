@@ -1,4 +1,4 @@
-//! Tells requests of gRPC, which go on to the services, from all others, which the routes answer.
+//! Checks each request, then dispatches it: gRPC to the services, all others to the routes.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use futures::future::{BoxFuture, Either};
 use proto::client::Transport;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
-use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 use tower::Service;
 use tower::util::BoxCloneSyncService;
 use trust::Met;
 
-use crate::{dashboard, routes};
+use crate::problem::Problem;
+use crate::{Site, dashboard, guard, routes};
 
 /// Requests of a replica that wait for news at a time: event streams, output and files, and those that wait for the end
 /// of a job.
@@ -43,6 +43,7 @@ pub trait Host: Send + Sync + 'static {
 pub struct Http<S> {
     inner: S,
     common: Common,
+    site: Arc<Site>,
 }
 
 /// What all requests share.
@@ -60,13 +61,9 @@ impl Common {
 }
 
 impl<S> Http<S> {
-    pub fn new(inner: S, host: Arc<dyn Host>) -> Self {
-        Self { inner, common: Common::new(host) }
+    pub fn new(inner: S, host: Arc<dyn Host>, site: Site) -> Self {
+        Self { inner, common: Common::new(host), site: Arc::new(site) }
     }
-}
-
-fn is_grpc(headers: &HeaderMap) -> bool {
-    headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
 }
 
 impl<S> Service<Request<Body>> for Http<S>
@@ -83,7 +80,17 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if is_grpc(request.headers()) {
+        let (mut parts, body) = request.into_parts();
+        if let Err(refusal) = guard::admit(&*self.common.host, &self.site, &mut parts) {
+            let response = if guard::is_native_grpc(&parts) {
+                refusal.into_http()
+            } else {
+                Problem::from(refusal).into_response()
+            };
+            return Either::Right(std::future::ready(Ok(response)).boxed());
+        }
+        let request = Request::from_parts(parts, body);
+        if guard::is_grpc(request.headers()) {
             return Either::Left(self.inner.call(request));
         }
         let (inside, common) = (BoxCloneSyncService::new(self.inner.clone()), self.common.clone());

@@ -28,6 +28,7 @@ mod reports;
 mod resubmit;
 mod routes;
 mod schema;
+mod site;
 mod source;
 mod submission;
 mod tasks;
@@ -36,3 +37,4 @@ mod update;
 mod usage;
 
 pub use layer::{Host, Http};
+pub use site::{PublicUrl, Site};

@@ -1,7 +1,5 @@
 //! Machines, keys and the replica itself.
 
-use std::time::Duration;
-
 use proto::v1::metrics_client::MetricsClient;
 use proto::{reason, v1};
 use serde::Deserialize;
@@ -19,8 +17,6 @@ use crate::problem::Problem;
 const PAGE: u32 = 500;
 /// The content type of Prometheus' text format.
 pub(crate) const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// A leader that heard no majority for so long may have been replaced.
-const SILENT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -112,9 +108,7 @@ pub(crate) async fn version(asked: &Asked) -> Result<Response<Body>, Problem> {
 
 /// For load balancers: whether the replica can answer more than its own status.
 pub(crate) async fn ready(asked: &Asked) -> Result<Response<Body>, Problem> {
-    let status = status(asked).await?;
-    let is_heard = status.role != "LEADER" || status.quorum_silent_ms < SILENT.as_millis() as u64;
-    if status.leader_id == 0 || !is_heard {
+    if !status(asked).await?.is_ready() {
         let what = "this replica is in touch with no leader that has a majority";
         return Err(Problem::new(StatusCode::SERVICE_UNAVAILABLE, reason::NO_QUORUM, what));
     }

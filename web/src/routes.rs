@@ -119,6 +119,7 @@ struct Found {
     path: Vec<(String, String)>,
 }
 
+/// The request must have passed [`guard::check_site`].
 pub(crate) fn respond(inside: Inside, common: Common, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
     Box::pin(async move {
         let is_head = request.method() == Method::HEAD;
@@ -129,7 +130,6 @@ pub(crate) fn respond(inside: Inside, common: Common, request: Request<Body>) ->
 
 async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Result<Response<Body>, Problem> {
     let (mut parts, body) = request.into_parts();
-    guard::check_site(&*common.host, &parts)?;
     dashboard::show_cookie(&*common.host, &mut parts);
     if let Some(page) = dashboard::Route::of(&parts.method, parts.uri.path()) {
         return Ok(dashboard::respond(page, inside, &common, parts, body).await);

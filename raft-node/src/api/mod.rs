@@ -35,6 +35,7 @@ pub mod roll;
 mod server;
 mod silence;
 mod spec;
+mod standard;
 pub mod status;
 mod tenants;
 mod together;

@@ -11,6 +11,7 @@ use proto::etcdserverpb::kv_server::KvServer;
 use proto::etcdserverpb::lease_server::LeaseServer;
 use proto::etcdserverpb::maintenance_server::MaintenanceServer;
 use proto::etcdserverpb::watch_server::WatchServer;
+use proto::server::{self, Port};
 use proto::v1::agent_files_server::AgentFilesServer;
 use proto::v1::agent_logs_server::AgentLogsServer;
 use proto::v1::agents_server::AgentsServer;
@@ -31,7 +32,6 @@ use proto::v1::tenants_server::TenantsServer;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tonic::service::Routes;
-use tonic::transport::Server;
 use tower::ServiceBuilder;
 use web::{Host, Http};
 
@@ -39,9 +39,10 @@ use super::Api;
 use super::etcd::with_bearer;
 use super::refusals::Counted;
 use super::relay::Relay;
+use super::standard::StandardServices;
 use super::together::Accepted;
 use crate::auth::AuthLayer;
-use crate::callers;
+use crate::server::Access;
 
 /// Largest request, in bytes; a job's body may take 256 KiB of it.
 const MAX_REQUEST: usize = 4 << 20;
@@ -68,10 +69,11 @@ impl Served {
 }
 
 /// Serves on a bound listener, so that the caller knows the port.
-pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
+pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access) -> std::io::Result<Served> {
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
-    let incoming = callers::incoming(listener, callers::Port::Api, api.replica.tls()).map_ok(Accepted::new);
+    let tls = api.replica.tls().map(|tls| tls.with_site(site.certificate.clone()));
+    let incoming = server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default()).map_ok(Accepted::new);
     let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().tell_partners());
     let loans = api.clone().deal_with_partners();
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
@@ -79,7 +81,8 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
     let shared = Arc::new(api.clone());
     let host: Arc<dyn Host> = shared.clone();
     let layers = ServiceBuilder::new()
-        .layer_fn(move |inner| Http::new(inner, host.clone()))
+        .layer_fn(move |inner| Http::new(inner, host.clone(), site.clone()))
+        .layer_fn(|inner| StandardServices::new(inner, shared.clone()))
         .map_request(with_bearer)
         .layer_fn(|inner| Relay::new(inner, shared.clone()))
         .map_response(move |answer| roll.name_in(answer))
@@ -110,10 +113,7 @@ pub fn serve(listener: TcpListener, api: Api) -> std::io::Result<Served> {
         .add_service(AuthServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
         .add_service(AgentsServer::new(api).max_decoding_message_size(MAX_REQUEST))
         .prepare();
-    let server = Server::builder()
-        .accept_http1(true)
-        .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEP_ALIVE_INTERVAL));
+    let server = server::builder(KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL).accept_http1(true);
     let task = tokio::spawn(server.serve_with_incoming_shutdown(layers.service(routes), incoming, async {
         tokio::select! {
             _ = stopped => {}

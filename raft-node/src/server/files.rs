@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use proto::Secret;
+use trust::AllowedAccounts;
 
 use super::addresses::{Addresses, last_addresses, write_addresses, write_private};
 use super::options::{Mode, Options, ServerError};
@@ -12,7 +13,7 @@ use crate::address::{self, Port};
 use crate::api;
 use crate::keys::ENV_CA;
 use crate::replica::Replica;
-use crate::small_files::{CA_FILE, ENV_FILE, TOKEN_FILE};
+use crate::small_files::{ACCOUNTS_FILE, CA_FILE, ENV_FILE, TOKEN_FILE};
 
 /// How often the `env` file is compared with the group's members.
 const MEMBERS_EVERY: Duration = Duration::from_secs(1);
@@ -41,7 +42,23 @@ pub(crate) fn inherit(from: &Path, to: &Path) -> Result<(), ServerError> {
     if let Some(token) = read_token(from, TOKEN_FILE)? {
         keep_old_token(to, &token)?;
     }
+    save_accounts(to, saved_accounts(from)?.as_ref())?;
     last_addresses(from)?.map_or(Ok(()), |addresses| write_addresses(to, &addresses))
+}
+
+/// The last value of `--allow-accounts`, so that a restart without the option does not open the replica.
+pub(super) fn saved_accounts(dir: &Path) -> Result<Option<AllowedAccounts>, ServerError> {
+    let path = dir.join(ACCOUNTS_FILE);
+    // Later steps of the start explain a directory that is unusable.
+    if !path.exists() {
+        return Ok(None);
+    }
+    let text = fs::read_to_string(&path).map_err(|error| ServerError::file(&path, &error))?;
+    text.parse().map(Some).map_err(|error: String| ServerError::file(&path, &error))
+}
+
+pub(super) fn save_accounts(dir: &Path, accounts: Option<&AllowedAccounts>) -> Result<(), ServerError> {
+    accounts.map_or(Ok(()), |accounts| write_private(&dir.join(ACCOUNTS_FILE), format!("{accounts}\n").as_bytes()))
 }
 
 /// The join token: the directory's own, or else the given one. Without both, the cluster is new or the token file was

@@ -4,7 +4,8 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use proto::Secret;
-use trust::Ca;
+use trust::{AllowedAccounts, Ca};
+use web::Site;
 
 use crate::keys;
 use crate::replica::StartError;
@@ -32,6 +33,15 @@ pub struct Options {
     pub accept_copy: bool,
     /// Sends the mail of jobs while this replica leads.
     pub mail_program: Option<PathBuf>,
+    pub access: Access,
+}
+
+/// Who reaches the replica, and under which names.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// `None`: as at the last start, and at first all.
+    pub accounts: Option<AllowedAccounts>,
+    pub site: Site,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

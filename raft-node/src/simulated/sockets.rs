@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 use tonic::transport::{Channel, Endpoint, Uri};
-use trust::Tls;
+use trust::{AllowedAccounts, Tls};
 use turmoil::net::TcpStream;
 
 pub use turmoil::net::TcpListener;
@@ -87,7 +87,7 @@ impl AsyncWrite for Link {
 }
 
 /// Accepts connections.
-pub fn incoming(listener: TcpListener, _: Option<Tls>) -> impl Stream<Item = io::Result<Accepted>> {
+pub fn incoming(listener: TcpListener, _: Option<Tls>, _: AllowedAccounts) -> impl Stream<Item = io::Result<Accepted>> {
     futures::stream::unfold(listener, |listener| async move {
         let accepted = listener.accept().await.map(|(stream, _)| Accepted(stream));
         Some((accepted, listener))

@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
-use futures::stream;
 use maud::html;
 use proto::client::Transport;
+use proto::server::{self, AccountDenied, Port};
 use proto::v1::tenants_client::TenantsClient;
 use proto::{Client, Secret, error, reason, v1};
 use tokio::net::TcpListener;
@@ -20,11 +20,11 @@ use tonic::body::Body;
 use tonic::codegen::http::header::{AUTHORIZATION, COOKIE, REFRESH, SET_COOKIE};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
-use tonic::transport::Server;
 use tonic::{Code, Status};
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt, service_fn};
-use trust::{Accepted, Met, accounts};
+use trust::accounts::Owner;
+use trust::{AllowedAccounts, Met};
 
 use super::entry::{FLAGS, cookie, is_meant};
 use super::frame::{Page, Tab, View};
@@ -32,19 +32,18 @@ use super::kept::locked;
 use super::query::{Query, address};
 use super::{Route, refusal};
 use crate::layer::{Common, Host};
-use crate::{guard, routes};
+use crate::{Site, guard, routes};
 
 /// Where the link leads.
 const ENTRANCE: &str = "/enter";
 /// Age up to which the addresses of agents are reused.
 const ADDRESSES: Duration = Duration::from_secs(10);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The pages of a cluster for one browser, on a port of the loopback.
 pub struct Window {
     at: SocketAddr,
     user: String,
-    /// The account of this process.
-    account: Option<String>,
     /// Stands in the link, and holds once: the browser's history and command line keep it.
     code: Secret,
     is_used: AtomicBool,
@@ -72,7 +71,6 @@ impl Window {
         Ok(Self {
             at,
             user,
-            account: accounts::own(),
             code: draw()?,
             is_used: AtomicBool::new(false),
             session: draw()?,
@@ -93,30 +91,26 @@ impl Window {
         Box::pin(async move {
             let window = Arc::new(self);
             let common = Common::new(window.clone());
-            let incoming = stream::unfold(listener, |listener| async {
-                let accepted = async {
-                    let (stream, _) = listener.accept().await?;
-                    let account = accounts::behind(&stream).await;
-                    io::Result::Ok(Accepted::plain(stream).opened_by(account))
-                };
-                Some((accepted.await, listener))
-            });
+            let incoming = server::incoming(listener, Port::Api, None, AllowedAccounts::OWN);
             let pages = service_fn(move |request| {
                 let (window, common) = (window.clone(), common.clone());
                 async move { Ok::<_, Infallible>(window.respond(common, request).await) }
             });
-            Server::builder().accept_http1(true).serve_with_incoming(pages, incoming).await.map_err(io::Error::other)
+            let server = server::builder(KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL).accept_http1(true);
+            server.serve_with_incoming(pages, incoming).await.map_err(io::Error::other)
         })
     }
 
     async fn respond(self: Arc<Self>, common: Common, request: Request<Body>) -> Response<Body> {
         let (mut parts, body) = request.into_parts();
-        if let Err(problem) = guard::check_site(&*self, &parts) {
-            return refusal(&problem);
+        if let Err(status) = guard::check_site(&*self, &Site::default(), &parts) {
+            return refusal(&status.into());
         }
+        // Other users of this machine may see the link, or be sent the cookie. Under WSL, a browser on Windows has no socket here.
+        let is_own = matches!(server::admit(&mut parts.extensions), Ok(()) | Err(AccountDenied(Owner::Unknown)));
         let is_asset = matches!(Route::of(&parts.method, parts.uri.path()), Some(Route::Asset(_)));
-        if !is_asset && !self.admits(&parts) {
-            return self.enter(&parts);
+        if !(is_asset || is_own && self.admits(&parts)) {
+            return self.enter(&parts, is_own);
         }
         if parts.uri.path() == ENTRANCE {
             return super::frame::see_other(&self.first);
@@ -140,21 +134,15 @@ impl Window {
         format!("ares-open-{}", self.at.port())
     }
 
-    /// Other people on this machine may see the link, or be sent the cookie. Root relays the browser of Windows under WSL.
-    fn is_own(&self, parts: &Parts) -> bool {
-        let caller = parts.extensions.get::<Met>().and_then(|met| met.account.as_ref());
-        caller.is_none_or(|caller| &*caller.name == "root" || Some(&*caller.name) == self.account.as_deref())
-    }
-
     fn admits(&self, parts: &Parts) -> bool {
         let shown = cookie(&parts.headers, &self.cookie_name());
-        self.is_own(parts) && is_meant(parts) && shown.is_some_and(|shown| self.session.is(shown.as_bytes()))
+        is_meant(parts) && shown.is_some_and(|shown| self.session.is(shown.as_bytes()))
     }
 
-    fn enter(&self, parts: &Parts) -> Response<Body> {
+    fn enter(&self, parts: &Parts, is_own: bool) -> Response<Body> {
         let query = Query::read(parts.uri.query().unwrap_or_default());
         let is_link = parts.method == Method::GET && parts.uri.path() == ENTRANCE;
-        let has_code = is_link && self.is_own(parts) && self.code.is(query.get("code").as_bytes());
+        let has_code = is_link && is_own && self.code.is(query.get("code").as_bytes());
         if !has_code || self.is_used.swap(true, Ordering::Relaxed) {
             let main = html! {
                 h1 { "Sign in" }
