@@ -3,6 +3,7 @@
 # Sourced, never run.
 #
 #   DIR/env             to source: addresses, cluster id, join token, PATH
+#   DIR/accounts        the value of --allow-accounts for all replicas and agents, if one was chosen
 #   DIR/rN/             a replica: data/ (its own), log, pid
 #   DIR/agents/NAME/    an agent: data/ (its own, with the output of jobs), log, pid, start (how it was started)
 #
@@ -241,6 +242,22 @@ processes() {
 
 # ---------------------------------------------------------------------------------------------------- replicas and agents
 
+# The cluster's value of --allow-accounts; empty if none was chosen.
+allowed_accounts() {
+  if [[ -e $DIR/accounts ]]; then cat -- "$DIR/accounts"; fi
+}
+
+# Sets ACCESS, the options that give a replica or an agent the value $1 of --allow-accounts. Earlier releases can only allow all.
+access_options() {
+  ACCESS=()
+  [[ -n $1 ]] || return 0
+  if [[ $("$ARES" server --help) == *--allow-accounts* ]]; then
+    ACCESS=(--allow-accounts "$1")
+  elif [[ $1 != all ]]; then
+    die "$ARES can't restrict a cluster to some accounts; cluster-scripts/up --allow-accounts all opens this one to everyone"
+  fi
+}
+
 # Names of the replicas, r1 first.
 replicas() {
   local home
@@ -357,7 +374,8 @@ start_agent() (
     read -r epoch _ < <(node_state "$name")
     known[$name]=$epoch
   done
-  spawn "$home" "$ARES" agent --dir "$home/data" --name "$1" "${options[@]}"
+  access_options "$(allowed_accounts)"
+  spawn "$home" "$ARES" agent --dir "$home/data" --name "$1" "${ACCESS[@]}" "${options[@]}"
   if within 30 registered_or_gone "$1" && is_running "$home/pid"; then
     name=$(machine_of "$1")
     [[ $name == "$1" ]] || say "Agent $1 keeps the name $name until it is started again after its jobs have ended."
@@ -426,7 +444,8 @@ start_replica() {
   # What it sends can then be told from what others send, by its port's number: `partition` drops it.
   if ((EUID == 0)) && command -v setpriv >/dev/null; then own_group=(setpriv --regid "${ports#* }" --keep-groups); fi
   OFFSET[$1]=$(log_size "$home")
-  spawn "$home" "${own_group[@]}" "$ARES" server --dir "$home/data" "${listen[@]}" "${@:2}"
+  access_options "$(allowed_accounts)"
+  spawn "$home" "${own_group[@]}" "$ARES" server --dir "$home/data" "${ACCESS[@]}" "${listen[@]}" "${@:2}"
   STARTED+=("$1")
 }
 

@@ -18,6 +18,7 @@ use gpu_agent::agent::declared::{Declared, check_links};
 use gpu_agent::agent::{Hold, admission, checks, rights};
 use gpu_agent::discovery;
 use proto::Secret;
+use trust::AllowedAccounts;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 
@@ -96,6 +97,9 @@ pub struct Args {
     /// Listen beyond loopback without TLS
     #[arg(long)]
     insecure: bool,
+    /// Who may connect: all; own (this account, root and that of --run-as, on this machine); or those and more, such as ann,bob
+    #[arg(long, value_name = "ACCOUNTS", default_value = "all")]
+    allow_accounts: AllowedAccounts,
 }
 
 /// What the texts of some options mean.
@@ -244,6 +248,7 @@ fn serve(args: Args, global: Global) -> Result<(Left, Option<PathBuf>), Failure>
         join_token: args.join_token,
         ca,
         cluster: cluster_id(&global)?.to_owned(),
+        allowed_accounts: args.allow_accounts.with(args.run_as.as_deref()),
         run_as: args.run_as,
         allow_root_jobs: args.allow_root_jobs,
         limit_memory: args.limit_memory,

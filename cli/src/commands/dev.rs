@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use gpu_agent::agent::containers::Programs;
 use proto::{Client, Identity, v1};
-use raft_node::server::{self, Mode, Options, Running};
+use raft_node::server::{self, Access, Mode, Options, Running};
 use tokio::task::JoinHandle;
+use trust::AllowedAccounts;
 
 use super::run::{View, no_array, submit_and_stream};
 use crate::Global;
@@ -38,6 +39,9 @@ pub struct Args {
     /// Run jobs as this user (when root)
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
+    /// Who may connect, and so run commands as you: own (you, root and the user of --run-as); those and more, such as ann,bob; or all
+    #[arg(long, value_name = "ACCOUNTS", default_value = "own")]
+    allow_accounts: AllowedAccounts,
     #[command(flatten)]
     pub(super) job: JobArgs,
 }
@@ -192,6 +196,8 @@ impl Dev {
     async fn start(args: &Args, dir: &Path) -> Result<Self, Failure> {
         let replica_dir = dir.join("replica");
         let known = replica_dir.join("IDENTITY").exists() || replica_dir.join("addresses.json").exists();
+        // Jobs call the cluster too, for checkpoints and locks.
+        let allowed_accounts = args.allow_accounts.clone().with(args.run_as.as_deref());
         let options = Options {
             dir: replica_dir.clone(),
             mode: if known { Mode::Resume } else { Mode::Bootstrap },
@@ -205,6 +211,7 @@ impl Dev {
             accept_copy: false,
             secure: false,
             ca: None,
+            access: Access { accounts: Some(allowed_accounts.clone()), ..Access::default() },
         };
         let running = server::start(options).await.map_err(|error| replica_failure(error, &replica_dir))?;
         let root = rustix::process::getuid().is_root();
@@ -217,6 +224,7 @@ impl Dev {
             join_token: running.join_token.clone(),
             run_as: args.run_as.clone(),
             allow_root_jobs: root,
+            allowed_accounts,
             awake: true,
             // Those of the site are for its GPU machines.
             checks: dir.join("check.d"),

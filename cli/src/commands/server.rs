@@ -3,11 +3,14 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use gpu_agent::shim::{cpu_time, descriptors, file_size};
 use proto::Secret;
 use raft_node::does_not_last;
-use raft_node::server::{self, Ended, Mode, Options};
+use raft_node::server::{self, Access, Ended, Mode, Options};
+use trust::{AllowedAccounts, SiteCertificate};
+use web::{PublicUrl, Site};
 
 use crate::connect::{address, can_listen, daemons_ca, to_listen};
 use crate::daemon::{admitted, replica_failure, start_again};
@@ -51,6 +54,19 @@ pub struct Args {
     /// Listen beyond loopback without TLS, in an open cluster
     #[arg(long)]
     insecure: bool,
+    /// Who may connect: all; own (this account and root, on this machine); or those and more, such as ann,bob. Give it to each replica
+    /// and agent [default: the last value, at first all]
+    #[arg(long, value_name = "ACCOUNTS")]
+    allow_accounts: Option<AllowedAccounts>,
+    /// URL of a reverse proxy in front of this replica. In a secure cluster, HTTP requests then need a token also from this machine
+    #[arg(long, value_name = "URL")]
+    public_url: Option<PublicUrl>,
+    /// Your own certificate chain (PEM) for HTTPS under its DNS names, in a secure cluster; reloaded when it changes
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// The private key of --tls-cert (PEM)
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
     /// Start from a directory that was copied, or put back from a copy, without waiting for every other replica: what was acknowledged
     /// since the copy was made may be lost
     #[arg(long)]
@@ -70,7 +86,14 @@ impl Args {
         let places = [("--listen", &self.listen), ("--peer-listen", &self.peer_listen)];
         let places = places.into_iter().filter_map(|(option, place)| can_listen(option, place.as_deref()?).err());
         let others = self.join.iter().filter_map(|server| address(server).err());
-        places.chain(others.map(|failure| failure.about("--join"))).collect()
+        places.chain(others.map(|failure| failure.about("--join"))).chain(self.site().err()).collect()
+    }
+
+    fn site(&self) -> Result<Site, Failure> {
+        let files = self.tls_cert.as_deref().zip(self.tls_key.as_deref());
+        let certificate = files.map(|(chain, key)| SiteCertificate::load(chain, key)).transpose();
+        let certificate = certificate.map_err(|error| Failure::usage(error.to_string()).about("--tls-cert"))?;
+        Ok(Site { public_url: self.public_url.clone(), certificate: certificate.map(Arc::new) })
     }
 }
 
@@ -83,12 +106,17 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let failure = |error| replica_failure(error, &dir);
     // The directory has all other settings of a replica that starts again.
     let mut again: Vec<OsString> = vec!["server".into(), "--dir".into(), dir.clone().into()];
-    if let Some(file) = &args.config {
-        again.extend(["--config".into(), file.clone().into()]);
+    let files = [
+        ("--config", &args.config),
+        ("--mail-program", &args.mail_program),
+        ("--tls-cert", &args.tls_cert),
+        ("--tls-key", &args.tls_key),
+    ];
+    for (option, file) in files {
+        again.extend(file.iter().flat_map(|file| [OsString::from(option), file.into()]));
     }
-    if let Some(program) = &args.mail_program {
-        again.extend(["--mail-program".into(), program.clone().into()]);
-    }
+    again.extend(args.public_url.iter().map(|url| format!("--public-url={url}").into()));
+    again.extend(args.allow_accounts.iter().map(|accounts| format!("--allow-accounts={accounts}").into()));
     if args.insecure {
         again.push("--insecure".into());
     }
@@ -96,6 +124,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         again.extend([OsString::from("--log"), global.log.into()]);
     }
     let options = Options {
+        access: Access { site: args.site()?, accounts: args.allow_accounts },
         dir: args.dir,
         mode: match (args.bootstrap, args.join.is_empty()) {
             (true, _) => Mode::Bootstrap,
