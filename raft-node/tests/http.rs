@@ -229,6 +229,10 @@ async fn no_page_of_another_site_gets_in() {
             let request = format!("{} {path}", method.to_uppercase());
             for foreign in [("Host", "evil.example"), ("Origin", "http://evil.example"), ("Origin", "null")] {
                 let refused = ask(at, &request, &[foreign], "").await;
+                if foreign.0 == "Host" && ["/livez", "/readyz"].contains(&path.as_str()) {
+                    assert_ne!(refused.status, 403, "probes may name any host");
+                    continue;
+                }
                 assert_eq!((refused.status, refused.reason().as_str()), (403, "HTTP_REFUSED"), "{request} {foreign:?}");
                 assert!(!refused.head.to_lowercase().contains("access-control"), "{refused:?}");
             }
