@@ -150,6 +150,7 @@ async fn options(dir: &TempDir, mode: Mode) -> Options {
         snapshot_entries: None,
         mail_program: None,
         fencing: None,
+        access: Default::default(),
         accept_copy: false,
         secure: false,
         ca: None,

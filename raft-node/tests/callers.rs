@@ -45,6 +45,7 @@ fn options(dir: &Path, mode: Mode, token: Option<&str>) -> Options {
         snapshot_entries: None,
         mail_program: None,
         fencing: None,
+        access: Default::default(),
         accept_copy: false,
         secure: false,
         ca: None,

@@ -26,6 +26,7 @@ async fn replica_at(listen: &str, dir: &tempfile::TempDir, name: &str, join: Opt
         snapshot_entries: None,
         mail_program: None,
         fencing: None,
+        access: Default::default(),
         accept_copy: false,
         secure: false,
         ca: None,

@@ -46,6 +46,7 @@ impl Place {
             snapshot_entries: None,
             mail_program: None,
             fencing: None,
+            access: Default::default(),
             accept_copy: false,
             secure: false,
             ca: None,

@@ -4,7 +4,8 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 
 use proto::Secret;
-use trust::Ca;
+use trust::{AllowedAccounts, Ca};
+use web::Site;
 
 use crate::keys;
 use crate::replica::StartError;
@@ -34,6 +35,15 @@ pub struct Options {
     pub mail_program: Option<PathBuf>,
     /// Fences silent nodes while this replica leads.
     pub fencing: Option<crate::leader::fencing::Fencing>,
+    pub access: Access,
+}
+
+/// Who reaches the replica, and under which names.
+#[derive(Clone, Debug, Default)]
+pub struct Access {
+    /// `None`: as at the last start, and at first all.
+    pub accounts: Option<AllowedAccounts>,
+    pub site: Site,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
