@@ -52,7 +52,7 @@ pub struct Rare {
     /// Set if a partner cluster has lent the job to this one.
     #[serde(with = "Grown::<96>")]
     pub origin: Option<Box<Origin>>,
-    #[serde(with = "Grown::<104>")]
+    #[serde(with = "Grown::<107>")]
     pub recovered: Option<Box<Recovered>>,
 }
 

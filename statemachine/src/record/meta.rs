@@ -81,7 +81,7 @@ pub struct Meta {
     pub traced_rev: Revision,
     #[serde(with = "Grown::<93>")]
     pub federation: Federation,
-    #[serde(with = "Grown::<103>")]
+    #[serde(with = "Grown::<106>")]
     pub reconciliation: Option<Reconciliation>,
 }
 
