@@ -25,6 +25,13 @@ enter() { [ $WORLD_SIZE = 1 ] || { exec 9>"$own"; flock 9 && echo >&9; }; }
 check_peer() { if [ -s "$peer" ] && flock -n "$peer" test -s "$peer"; then exit 1; fi; }
 leave() { [ $WORLD_SIZE = 1 ] || : >"$own"; }"#;
 
+/// A shell function by which rank 0 records a checkpoint and, once that is replicated, deletes the one before. It exits with
+/// [`CHECKPOINT_LOST`] if it did not get the newest.
+const CHECKPOINT_FUNCTION: &str = r#"save() { [ $RANK = 0 ] || return 0; new=$e.$ARES_FENCING_TOKEN.ckpt
+[ ! -e "$e.saved" ] || [ -e "$ARES_RESTORE_FROM" ] || exit 65; : >"$new"
+(notice=$("$ares" checkpoint done "$new" 2>&1) && [ -z "$notice" ] && : >"$e.saved" && rm -f "$ARES_RESTORE_FROM") & }"#;
+pub const CHECKPOINT_LOST: i32 = 65;
+
 /// Where the jobs of a run write.
 #[derive(Clone, Debug)]
 pub struct Sink {
@@ -67,9 +74,9 @@ impl Sink {
         format!(
             "f='{}'; e='{}'/$ARES_JOB_ID; say() {{ read -r up _ < /proc/uptime; \
              echo \"$1 $ARES_JOB_ID $ARES_ATTEMPT $RANK $ARES_FENCING_TOKEN $up $ARES_NODE:$CUDA_VISIBLE_DEVICES\" >> \"$f\"; }}; \
-             act() {{ [ $RANK != 0 ] || '{}' fence run \"$e\" -- \
+             ares='{}'; act() {{ [ $RANK != 0 ] || \"$ares\" fence run \"$e\" -- \
              sh -c \"echo $1 $ARES_ATTEMPT $ARES_FENCING_TOKEN >> '$e'\" || exit $?; }}; \
-             {PEER_FUNCTIONS}; say start; enter; act 1; i=0; \
+             {PEER_FUNCTIONS}; {CHECKPOINT_FUNCTION}; say start; save; enter; act 1; i=0; \
              while [ $i -lt $(({beats} + {STAGGER} * LOCAL_RANK)) ]; do sleep 0.2; say beat; check_peer; i=$((i+1)); done; \
              act 2; leave; say end",
             self.ledger.display(),

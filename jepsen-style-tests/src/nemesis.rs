@@ -278,6 +278,9 @@ async fn all_end(cluster: &Cluster, jobs: &[Accepted], verdict: &mut Verdict) ->
 /// all its tasks.
 fn ended_once(ledger: &Ledger, job: &v1::Job, accepted: &Accepted) -> Result<(), String> {
     let result = job.result.as_ref().ok_or_else(|| format!("result_once: job {} has no result", job.id))?;
+    if job.attempts.iter().any(|attempt| attempt.exit.is_some_and(|exit| exit.code == crate::ledger::CHECKPOINT_LOST)) {
+        return Err(format!("resumes_from_newest: job {} lost a checkpoint: {:?}", job.id, job.attempts));
+    }
     if job.attempts.iter().any(|attempt| attempt.verdict == "FAILED") {
         return Err(format!("faults_are_free: job {} was blamed for a fault: {:?}", job.id, job.attempts));
     }

@@ -294,8 +294,8 @@ impl World {
         self.agent_call(agent, Rpc::Register(Box::new(request), self.secure.key_of(agent)));
     }
 
-    fn agent_call(&mut self, agent: usize, rpc: Rpc) {
-        let life = self.machines[agent].life;
+    pub(super) fn agent_call(&mut self, agent: usize, rpc: Rpc) {
+        let (life, rpc) = (self.machines[agent].life, self.after_checkpoints(agent, rpc));
         self.call(Owner::Agent { agent, life }, rpc, CALL_MS, TRY_MS);
     }
 
@@ -316,6 +316,9 @@ impl World {
             (Rpc::Report(_), Some(Answer::Reported(refusals))) => Told::Reported(refusals),
             (Rpc::Report(_), _) => Told::ReportFailed { stale_epoch: false },
             (Rpc::Fetch(_), Some(Answer::Bodies(bodies))) => Told::Bodies(bodies),
+            (Rpc::Checkpoint { token, serial, then }, answer) => {
+                return self.relayed(agent, (*token, *serial), then, answer);
+            }
             (Rpc::Fetch(_), _) => Told::BodiesFailed,
             (Rpc::Session { session, .. }, answer) => {
                 if *session != process.session {
@@ -387,6 +390,7 @@ impl World {
         }
         for launch in launches {
             let lease = launch.lease.clone();
+            self.audit_resume(&lease);
             let machine = &mut self.machines[agent];
             let port =
                 if launch.open && lease.nodes > 1 { lease.master_port } else { 20_000 + (lease.token % 10_000) as u32 };

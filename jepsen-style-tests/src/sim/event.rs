@@ -37,6 +37,12 @@ pub enum Rpc {
     Report(v1::ReportRequest),
     Health(v1::ReportHealthRequest),
     Fetch(Vec<u64>),
+    /// `then`: the call that waits for it.
+    Checkpoint {
+        token: u64,
+        serial: u64,
+        then: Arc<Rpc>,
+    },
     /// Opens an agent's stream; `hello` is its first message.
     Session {
         agent: usize,

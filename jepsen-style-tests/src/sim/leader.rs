@@ -11,7 +11,7 @@ use raft_node::api::requests::{self, Present};
 use raft_node::leader::affected_nodes::{Affected, AffectedNodes};
 use raft_node::leader::keeper::Keeper;
 use raft_node::leader::offered::Offered;
-use raft_node::leader::{beats, duties, of_silence};
+use raft_node::leader::{beats, duties, fencing, of_silence};
 use statemachine::command::{Code, RegisterNode};
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply};
@@ -56,6 +56,7 @@ pub struct Leadership {
     opened_wall_ms: i64,
     clock_at_start_ms: u64,
     pub keeper: Keeper,
+    pub fencing: fencing::policy::Policy,
     pub conns: BTreeMap<u64, Conn>,
     /// The newest stream of each node.
     links: BTreeMap<u32, u64>,
@@ -103,6 +104,7 @@ impl World {
             opened_wall_ms,
             clock_at_start_ms: replica.state.meta.clock_ms,
             keeper: Keeper::new(&replica.state, 0),
+            fencing: Default::default(),
             conns: BTreeMap::new(),
             links: BTreeMap::new(),
             touched: AffectedNodes::new(&replica.state),
@@ -146,6 +148,9 @@ impl World {
         }
         let command = match &*rpc {
             Rpc::Read { .. } => return,
+            Rpc::Checkpoint { token, serial, .. } => {
+                return self.enter(at, super::checkpoints::command(*token, *serial), waiter);
+            }
             Rpc::Propose { request, actor, command } => {
                 let cmd = Cmd { request: Some(*request), actor: actor.clone(), body: command.clone() };
                 return self.enter(at, cmd, waiter);
@@ -552,6 +557,8 @@ impl World {
         let cluster_ms = leadership.cluster_ms(&replica.clock, now);
         let commands = duties::due(&replica.state, &mut leadership.keeper, leadership.round, now_ms, cluster_ms);
         leadership.round += 1;
+        let round = leadership.round;
+        self.fence_and_extend(at, round, now_ms);
         for body in commands {
             self.enter(at, cmd_of(duties::ACTOR, body), Waiter::Duty);
         }

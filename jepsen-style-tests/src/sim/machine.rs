@@ -231,6 +231,7 @@ impl World {
                         let run_ms = script.run_ms + u64::from(key.1) * script.apart_ms;
                         self.after(run_ms * 1_000, ends);
                     }
+                    self.record_checkpoint(agent, key);
                     self.shim_step(agent, key, Seen::Started);
                     self.tell_rank(agent, key, Rank::Started);
                 }
@@ -245,6 +246,7 @@ impl World {
                     shim.running = false;
                     shim.exit = Some(exit);
                     let gone = !shim.descendants;
+                    self.record_checkpoint(agent, key);
                     self.rank_ended(agent, key, exit);
                     self.shim_step(agent, key, Seen::RankEnded(exit));
                     if gone {

@@ -8,8 +8,10 @@ pub mod blame;
 #[cfg(feature = "planted")]
 pub mod bugs;
 pub mod campaign;
+pub mod checkpoints;
 pub mod event;
 pub mod fault;
+pub mod fencing;
 pub mod inject;
 pub mod leader;
 pub mod machine;

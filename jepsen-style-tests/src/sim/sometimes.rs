@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 pub const DEVICE_GIVEN: &str = "a job started with a device";
 pub const PEER_LOST: &str = "a rank lost a peer to a fault";
+pub const RESUMED: &str = "an attempt resumed from a checkpoint";
+pub const FENCED: &str = "a silent node was fenced";
 pub const ROLE_GAINED: &str = "an operator changed another user's job";
 pub const ROLE_LOST: &str = "a command was refused, for its author was an operator no more";
 pub const NAME_KEPT: &str = "a machine with another key was refused its name";
@@ -27,6 +29,8 @@ pub const REQUIRED: &[&str] = &[
     "a job started on slices of GPUs",
     DEVICE_GIVEN,
     PEER_LOST,
+    RESUMED,
+    FENCED,
     ROLE_GAINED,
     ROLE_LOST,
     NAME_KEPT,

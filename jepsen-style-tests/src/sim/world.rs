@@ -10,6 +10,7 @@ use statemachine::State;
 use statemachine::settings::{Planning, Settings};
 
 use super::audit::Audit;
+use super::checkpoints::Checkpoints;
 use super::event::{Event, Queue, Site};
 use super::fault::Timed;
 use super::machine::SimMachine;
@@ -56,6 +57,7 @@ pub struct World {
     pub calls: BTreeMap<u64, Call>,
     pub users: Users,
     pub audit: Audit,
+    pub checkpoints: Checkpoints,
     pub secure: Secure,
     pub sometimes: Sometimes,
     pub trace: Trace,
@@ -103,6 +105,7 @@ impl World {
             calls: BTreeMap::new(),
             users: Users::default(),
             audit: Audit::default(),
+            checkpoints: Checkpoints::default(),
             secure,
             sometimes: Sometimes::default(),
             trace,
