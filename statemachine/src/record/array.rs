@@ -54,6 +54,7 @@ impl Array {
 
 /// Whether a job is an array or the task of one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "it is only stored in a boxed Rare")]
 pub enum ArrayRole {
     Whole(Progress),
     /// A task that has started.
