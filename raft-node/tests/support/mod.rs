@@ -65,6 +65,13 @@ impl Cluster for JoinApi {
         Err(Status::unimplemented("not part of joining"))
     }
 
+    async fn extend_leases(
+        &self,
+        _: Request<proto::v1::ExtendLeasesRequest>,
+    ) -> Result<Response<proto::v1::ExtendLeasesReply>, Status> {
+        Err(Status::unimplemented("not part of joining"))
+    }
+
     async fn level(&self, _: Request<LevelRequest>) -> Result<Response<LevelReply>, Status> {
         Err(Status::unimplemented("not part of joining"))
     }
