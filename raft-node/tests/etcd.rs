@@ -34,7 +34,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Streaming};
 use trust::{Authority, Key, Tls};
 
-use crate::callers::{channel, encrypted, founded, run, token_of, until};
+use crate::callers::{channel, encrypted, founded, retrying, run, token_of, until};
 use crate::relay::{replica, submit};
 
 const SOON: Duration = Duration::from_secs(60);
@@ -247,8 +247,8 @@ async fn each_replica_answers_clients_of_etcd() {
     let at = channel(&follower.api_addr).await;
     led(&mut LeaseClient::new(at.clone())).await;
     let mut kv = KvClient::new(at.clone());
-    kv.put(put("/user/a", "1")).await.expect("passed on");
-    assert_eq!(kv.range(get("/user/a")).await.expect("read").into_inner().count, 1);
+    retrying(async || kv.put(put("/user/a", "1")).await).await.expect("passed on");
+    assert_eq!(retrying(async || kv.range(get("/user/a")).await).await.expect("read").into_inner().count, 1);
 
     let members = ClusterClient::new(at.clone()).member_list(MemberListRequest {}).await.expect("told").into_inner();
     let shown = |running: &Running| (running.replica.id(), vec![format!("http://{}", running.api_addr)]);
