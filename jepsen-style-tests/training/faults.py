@@ -90,9 +90,10 @@ class Run:
 
     def restore(self) -> None:
         bed = self.bed
+        peer = bed.json("cluster", "members")[0]["peer"]
         bed.kill_replica()
         bed.data = bed.dir / "restored"
-        addresses = (f"--listen={bed.env['ARES_SERVER']}", "--peer-listen=127.0.0.1:0")
+        addresses = (f"--listen={bed.env['ARES_SERVER']}", f"--peer-listen={peer}")
         bed.ares("cluster", "snapshot", "restore", str(bed.dir / "backup"), f"--dir={bed.data}", *addresses)
         bed.start_replica()
 

@@ -56,7 +56,7 @@ class Testbed:
     def start(self) -> None:
         self.start_replica("--bootstrap", "--listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0")
         until("the replica is up", (self.data / "env").exists)
-        self.env.update(word.split("=", 1) for word in (self.data / "env").read_text().split() if "=" in word)
+        self.env.update(word.partition("=")[::2] for word in (self.data / "env").read_text().split() if "=" in word)
         for node in NODES:
             self.power_on(node)
         self.await_nodes()
