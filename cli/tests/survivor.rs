@@ -125,10 +125,12 @@ fn a_restored_cluster_adopts_what_ran_since_the_backup() {
     cluster.until_state(&short, "SUCCEEDED");
     let count = || std::fs::read_to_string(&starts).unwrap_or_default().lines().count();
     cluster.until("the gang runs", |_| count() == 3);
+    let members = cluster.json(&["cluster", "members"]);
     cluster.kill_replica(0);
     cluster.kill_agent("n2");
 
-    let addresses = ["--listen", &cluster.servers[0], "--peer-listen", "127.0.0.1:0"];
+    let addresses =
+        ["--listen", &cluster.servers[0], "--peer-listen", members[0]["peer"].as_str().expect("an address")];
     run(ares(&[&["cluster", "snapshot", "restore", &copy, "--dir", &new], &addresses[..]].concat())).ok();
     let _server = Server::start(Path::new(&new), &[]);
     cluster.until("n1 has reported", |cluster| cluster.ares(&["why", &gang]).out.contains("waiting for n2 to report"));

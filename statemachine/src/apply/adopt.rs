@@ -90,7 +90,12 @@ fn rebuild_part(state: &State, spec: &JobSpec, id: NodeId, past: &PastPart) -> O
     if let Some(orphan) = orphan {
         let excludes = |it: &Reservation| it.begun.is_some_and(|at| at < past.token) && it.name != spec.reservation();
         let is_newest = past.gpus.iter().filter_map(|gpu| state.gpu_tokens.get(gpu)).all(|it| it.value < past.token);
-        let owns_all = is_newest && (orphan.job, orphan.gpus, &orphan.devices) == (past.job, gpus, &past.devices);
+        // The orphan itself lacks what a lease of the backup still held when the node registered.
+        let others: Vec<Orphan> = alloc.orphans.iter().filter(|other| other.token != past.token).cloned().collect();
+        let is_taken = others.iter().any(|other| other.gpus & gpus != 0)
+            || gpu_order.iter().any(|slot| alloc.holders.contains_key(slot));
+        let devices = past.devices.common(&state.count_alloc(id, &alloc.leases, others)?.devices_free);
+        let owns_all = is_newest && !is_taken && orphan.job == past.job && devices == past.devices;
         let has_room = alloc.leases.len() < state.meta.settings.leases_per_node as usize;
         if !past.is_running || !owns_all || !has_room || state.reserved_on(id).any(|(_, it)| excludes(it)) {
             return None;

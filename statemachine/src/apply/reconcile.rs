@@ -49,13 +49,16 @@ fn learn(state: &mut State, ctx: &mut Ctx<'_>, history: &History, part: &PastPar
     if token > state.newest_token(id) {
         state.change_job(ctx, id, |state, ctx| {
             state.supersede(ctx, id);
-            lend::close(state, id, SUPERSEDED);
+            if state.jobs.get(&id).is_some_and(|job| job.value.lending().is_some_and(|it| it.loan.is_some())) {
+                lend::close(state, id, SUPERSEDED);
+            }
             if !is_guest && state.is_live(id) {
                 count_attempt(state, ctx, part);
             }
             lend::end_if_due(state, ctx, id);
         });
     }
+    release_displaced(state, ctx, node, part);
     if !is_guest {
         learn_checkpoint(state, part);
     }
@@ -75,6 +78,18 @@ fn learn(state: &mut State, ctx: &mut Ctx<'_>, history: &History, part: &PastPar
         }
     });
     adopt::if_complete(state, ctx, id, token);
+}
+
+/// The old cluster had released the parts that held this attempt's GPUs before it, even if their agent has no exit records.
+fn release_displaced(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId, part: &PastPart) {
+    let (Some(node), Some(alloc)) = (state.nodes.get(&id), state.allocs.get(&id)) else { return };
+    let is_reused = |slot: u8| node.value.gpus.get(usize::from(slot)).is_some_and(|gpu| part.gpus.contains(&gpu.uuid));
+    let holders = alloc.holders.iter().filter(|(slot, holder)| **holder < part.token && is_reused(**slot));
+    for token in holders.map(|(_, token)| *token).collect::<Vec<_>>() {
+        if let Some(job) = state.leases.get(&token).map(|lease| lease.value.task.job) {
+            state.change_job(ctx, job, |state, ctx| state.release_part(ctx, token, id));
+        }
+    }
 }
 
 /// Makes the part's attempt the job's newest. It and any unknown ones before it count as preempted, which costs nothing.

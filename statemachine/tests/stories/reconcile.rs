@@ -80,6 +80,20 @@ fn the_highest_token_wins_in_any_order_of_reports() {
 }
 
 #[test]
+fn an_attempt_is_adopted_on_the_gpus_of_one_that_a_power_cut_ended() {
+    for is_same_job in [true, false] {
+        let (mut world, first) = site(one_gpu());
+        let second = if is_same_job { first } else { world.submit(one_gpu()) };
+        let token = world.place(first, &[NodeId(1)]).unwrap();
+        world.report(NodeId(1), token, PartReport::Started { port: 1 }).unwrap();
+        restore(&mut world);
+        rejoin(&mut world, 1, vec![attempt(second, 2, None)]);
+        assert_eq!(world.shown(second), "RUNNING");
+        assert!(world.state.jobs.get(&second).unwrap().value.lending().is_none());
+    }
+}
+
+#[test]
 fn a_silent_node_holds_results_and_starts_until_someone_decides() {
     let (silent, job) = (NodeId(2), JobId(1));
     for decision in [
