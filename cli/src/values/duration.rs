@@ -93,7 +93,7 @@ pub fn lease_ms(option: &str, text: &str) -> Result<u64, Failure> {
     if text.eq_ignore_ascii_case(proto::lease::UNLIMITED) {
         Ok(proto::lease::UNLIMITED_MS)
     } else {
-        duration_ms(option, text)
+        duration_ms(option, text).map_err(|failure| failure.advise("write a duration such as 15m, or unlimited"))
     }
 }
 

@@ -4,17 +4,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use proto::{error, v1};
-use statemachine::{Command, NodeId};
+use statemachine::{Command, NodeId, Token};
 use tonic::Status;
 
 use super::Api;
 use super::operate::Author;
+use crate::leader::LeaderContext;
 use crate::leader::keeper::HEARTBEAT_MS;
 use crate::machines::has_old_agent;
 
 const _: () = assert!(proto::lease::UNLIMITED_MS == statemachine::settings::UNLIMITED_LEASE_MS);
 
 const LEASES_PER_COMMAND: usize = 4_096;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Api {
     pub(super) async fn extend_all_leases(&self, author: Author, ttl_ms: u64) -> Result<v1::ExtendLeasesReply, Status> {
@@ -36,11 +38,27 @@ impl Api {
         for tokens in tokens.chunks(LEASES_PER_COMMAND) {
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: tokens.to_vec(), ttl_ms }).await?;
         }
-        let change = format!("{} extended to {}", tokens.len(), proto::json::spelled(ttl_ms));
+        let change = format!("{} extended to at least {}", tokens.len(), proto::json::spelled(ttl_ms));
         author.log(&format!("leases: {change}"));
         self.record(author.actor(), "leases", change);
         // Deadlines move with the next heartbeat, and the operator may stop the replicas as soon as this returns.
-        tokio::time::sleep(Duration::from_millis(HEARTBEAT_MS)).await;
+        let nodes_of =
+            |token: &Token| state.leases.get(token).into_iter().flat_map(|it| &it.value.parts).map(|part| part.node);
+        let silent = await_heartbeats(&context, tokens.iter().flat_map(nodes_of).collect()).await;
+        tokens.retain(|token| nodes_of(token).all(|node| !silent.contains(&node)));
+        skipped.extend(silent.into_iter().map(|node| state.node_name(node).to_owned()));
         Ok(v1::ExtendLeasesReply { attempts: tokens.len() as u64, skipped_nodes: skipped.into_iter().collect() })
     }
+}
+
+/// Returns the nodes that send no heartbeat within two intervals.
+async fn await_heartbeats(context: &LeaderContext, mut nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let began_ms = context.now_ms();
+    while !nodes.is_empty() && context.now_ms() - began_ms < 2 * HEARTBEAT_MS {
+        let now_ms = context.now_ms();
+        nodes.retain(|node| context.keeper().heard_ms_ago(*node, now_ms).is_none_or(|ago| ago >= now_ms - began_ms));
+        // After the last heartbeat, this lets its response reach the agent.
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    nodes
 }
