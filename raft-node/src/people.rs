@@ -165,7 +165,7 @@ impl Shown {
             return Ok(Person { name: known.user.clone(), role, by: By::Token(name.to_owned(), known.secret) });
         }
         let Some(Account { name, is_system }) = self.account.as_ref().filter(|_| self.machine.is_none()) else {
-            return Err(login("the call shows no token, and comes from no account of a replica's machine".to_owned()));
+            return Err(login("the call has no token; accounts count only on a replica's machine, and not over HTTP with --public-url".to_owned()));
         };
         if *is_system && !state.people.contains(&name.to_string()) {
             let admin = an_admin(state);

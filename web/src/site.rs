@@ -36,7 +36,9 @@ impl PublicUrl {
     fn parse(text: &str) -> Option<Self> {
         let text = text.to_ascii_lowercase();
         let uri: Uri = text.parse().ok()?;
-        let (scheme, host) = (uri.scheme_str()?, uri.host().filter(|host| !host.is_empty())?);
+        let is_host =
+            |host: &&str| !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._[:]".contains(c));
+        let (scheme, host) = (uri.scheme_str()?, uri.host().filter(is_host)?);
         let default_port = match scheme {
             "http" => ":80",
             "https" => ":443",
@@ -72,7 +74,9 @@ mod tests {
         let origin = |text| PublicUrl::parse(text).map(|url| url.origin);
         assert_eq!(origin("HTTPS://Ares.test:443/").as_deref(), Some("https://ares.test"));
         assert_eq!(origin("http://[::1]:8080").as_deref(), Some("http://[::1]:8080"));
-        for invalid in ["", "a.test", "ftp://a.test", "http://a.test/ares", "http://u@a.test", "http://a.test:99999"] {
+        for invalid in
+            ["", "a.test", "http://a,b", "ftp://a.test", "http://a.test/ares", "http://u@a.test", "http://a.test:99999"]
+        {
             assert_eq!(origin(invalid), None, "{invalid}");
         }
     }

@@ -66,6 +66,9 @@ async fn fence(context: Arc<LeaderContext>, program: PathBuf, before: State, nod
     } else {
         site_program::run(command, b"", Duration::from_millis(CALL_TIMEOUT_MS)).await
     };
+    if let Err(error) = &result {
+        tracing::warn!(node = name, error, "fencing failed");
+    }
     let change = result.as_ref().map_or_else(|error| format!("fencing failed: {error}"), |()| "fenced".to_owned());
     audit(&context, &subject, &change).await;
     let mut commands = confirmations(&before, node).into_iter();
