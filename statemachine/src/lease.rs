@@ -15,6 +15,7 @@ use crate::id::*;
 use crate::preemption::Loss;
 use crate::record::*;
 use crate::retry;
+use crate::retry::REQUEUED_BY;
 use crate::state::State;
 use crate::transition::{self, Burn, By, CloseFacts};
 use crate::turns::gpus_of;
@@ -285,8 +286,16 @@ impl State {
         });
         // A guest is stopped so that it goes back: work that it has done counts.
         let is_stopped = |job: &Job| self.is_stopped(job) && job.origin().is_none();
-        let stopped = self.jobs.get(&lease.task.job).is_some_and(|job| is_stopped(&job.value));
-        let verdict = if stopped { verdict } else { soften(lease, verdict) };
+        // A script that ends with a requeue of its own job may exit before the signal arrives.
+        let is_requeued_by_owner = |job: &Job| {
+            self.meta.level >= 3
+                && verdict.text.strip_prefix(REQUEUED_BY).is_some_and(|by| by.trim_start() == self.user_name(job.user))
+        };
+        let stands = self
+            .jobs
+            .get(&lease.task.job)
+            .is_some_and(|job| is_stopped(&job.value) || is_requeued_by_owner(&job.value));
+        let verdict = if stands { verdict } else { soften(lease, verdict) };
         if let Some(job) = self.jobs.get(&lease.task.job) {
             let tenant = job.value.tenant;
             self.index.count_lease(token, &job.value, false);
