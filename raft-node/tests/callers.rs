@@ -30,6 +30,8 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 use trust::{AccessToken, Authority, Certificate, Key, Tls};
 
+use crate::support::stalls::retrying;
+
 const SOON: Duration = Duration::from_secs(60);
 const REPLICA: &str = "ares-replica";
 
@@ -195,21 +197,6 @@ pub async fn founded(dir: &Path) -> Running {
     let client = proto::Client::new(vec![running.api_addr.clone()], proto::Identity::default());
     client.list_nodes(v1::ListNodesRequest::default()).await.expect("the client retries until they do");
     running
-}
-
-/// Retries a call while no leader is available, as a real client does.
-pub async fn retrying<T>(mut call: impl AsyncFnMut() -> Result<T, Status>) -> Result<T, Status> {
-    let began = Instant::now();
-    loop {
-        match call().await {
-            Err(status)
-                if [Code::Unavailable, reason::NOT_LEADER.code].contains(&status.code()) && began.elapsed() < SOON =>
-            {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            response => return response,
-        }
-    }
 }
 
 pub fn encrypted(at: &Running, tls: Tls) -> Channel {
@@ -432,18 +419,20 @@ async fn a_follower_tells_the_leader_its_callers_and_believes_no_name_of_theirs(
     // By the account alone, in plaintext, as the first release calls.
     let plain = channel(&follower.api_addr).await;
     assert_eq!(through(&plain, Rpc::ClusterListNodes, &[]).await, "", "only the leader hears the machines");
-    let mut people = PeopleClient::new(plain.clone());
-    let people = retrying(async || people.list_people(v1::ListPeopleRequest::default()).await).await.expect("told");
+    let people = PeopleClient::new(plain.clone());
+    let people =
+        retrying(|| async { people.clone().list_people(v1::ListPeopleRequest::default()).await }).await.expect("told");
     let ca = people.metadata().get(CA).and_then(|ca| ca.to_str().ok()).map(str::to_owned);
     assert_eq!(ca, Some(tls.ca().to_string()), "with it the caller reaches other machines");
     let you = people.into_inner().you.expect("this account").name;
     let body = v1::Body { argv: vec!["true".into()], ..Default::default() };
     let job = v1::JobSpec { body: Some(body), ..Default::default() };
     let submit = v1::SubmitJobRequest::new(job, "mallory");
-    let mut jobs = JobsClient::new(plain);
-    let submitted = retrying(async || jobs.submit_job(submit.clone()).await).await;
+    let jobs = JobsClient::new(plain);
+    let submitted = retrying(|| async { jobs.clone().submit_job(submit.clone()).await }).await;
     let job_id = submitted.expect("passed on").into_inner().job_id;
-    let found = retrying(async || jobs.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await).await;
+    let found =
+        retrying(|| async { jobs.clone().get_job(v1::GetJobRequest { job_id, ..Default::default() }).await }).await;
     let found = found.expect("shown");
     assert_eq!(found.into_inner().user, you);
 

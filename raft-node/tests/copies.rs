@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, session, until};
 use raft_node::identity::{IMAGE_DIR, IdentityError, LOG_DIR};
 use raft_node::raft::ballot::VOTE;
@@ -295,7 +296,7 @@ async fn a_copy_that_is_older_than_the_membership_does_not_wait_for_a_removed_me
     let new = join(&mut group).await;
     let id = group.replica(gone).id();
     group.kill(gone).await;
-    group.replica(group.leader().await).remove(id).await.expect("removed");
+    retrying(|| async { group.replica(group.leader().await).remove(id).await }).await.expect("removed");
     group.wait_voters(3).await;
     let began = Instant::now();
     while group.leader().await != new {

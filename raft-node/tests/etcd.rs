@@ -34,8 +34,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Streaming};
 use trust::{Authority, Key, Tls};
 
-use crate::callers::{channel, encrypted, founded, retrying, run, token_of, until};
+use crate::callers::{channel, encrypted, founded, run, token_of, until};
 use crate::relay::{replica, submit};
+use crate::support::stalls::retrying;
 
 const SOON: Duration = Duration::from_secs(60);
 const AGAIN: Duration = Duration::from_millis(20);
@@ -246,9 +247,12 @@ async fn each_replica_answers_clients_of_etcd() {
     until("it knows both", || follower.replica.members().len() == 2 && follower.replica.leader_hint().is_some()).await;
     let at = channel(&follower.api_addr).await;
     led(&mut LeaseClient::new(at.clone())).await;
-    let mut kv = KvClient::new(at.clone());
-    retrying(async || kv.put(put("/user/a", "1")).await).await.expect("passed on");
-    assert_eq!(retrying(async || kv.range(get("/user/a")).await).await.expect("read").into_inner().count, 1);
+    let kv = KvClient::new(at.clone());
+    retrying(|| async { kv.clone().put(put("/user/a", "1")).await }).await.expect("passed on");
+    assert_eq!(
+        retrying(|| async { kv.clone().range(get("/user/a")).await }).await.expect("read").into_inner().count,
+        1
+    );
 
     let members = ClusterClient::new(at.clone()).member_list(MemberListRequest {}).await.expect("told").into_inner();
     let shown = |running: &Running| (running.replica.id(), vec![format!("http://{}", running.api_addr)]);

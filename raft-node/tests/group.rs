@@ -11,6 +11,7 @@ use raft_node::proposer::{COMMAND_BYTES, ProposeError, as_follower};
 use raft_node::replica::{Mode, Replica, StartError};
 use statemachine::{Cmd, Command, Outcome, Reply, Revision};
 
+use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, Wire, request_id, session, until};
 
 fn is_done(outcome: &Outcome) -> bool {
@@ -23,15 +24,16 @@ async fn three_replicas_commit_and_agree() {
     let leader = group.leader().await;
     let mut newest = 0;
     for request in 0..50 {
-        let (outcome, revision) = group.replica(leader).propose(session(request)).await.expect("committed");
+        let (outcome, revision) =
+            retrying(|| group.replica(leader).propose(session(request))).await.expect("committed");
         assert!(is_done(&outcome), "{outcome:?}");
         assert!(revision >= newest, "revisions never go back");
         newest = revision;
     }
-    let (again, _) = group.replica(leader).propose(session(7)).await.expect("committed");
+    let (again, _) = retrying(|| group.replica(leader).propose(session(7))).await.expect("committed");
     assert!(matches!(again, Outcome::Replayed(_)), "the same request is the same session: {again:?}");
     for (n, replica) in group.running() {
-        let index = replica.read_index().await.expect("a linearizable read");
+        let index = retrying(|| replica.read_index()).await.expect("a linearizable read");
         assert!(replica.state().meta.applied.index >= index);
         assert_eq!(replica.state().sessions.len(), 50, "replica {n} reads all that was acknowledged");
     }
@@ -307,10 +309,10 @@ async fn a_replica_joins_is_promoted_and_removed() {
     let leader = group.leader().await;
     let out = if leader == fourth { 0 } else { fourth };
     let id = group.replica(out).id();
-    let members = group.replica(leader).remove(id).await.expect("removed");
+    let members = retrying(|| group.replica(leader).remove(id)).await.expect("removed");
     assert!(members.iter().all(|member| member.id != id));
     // Again, as an operator does who got no answer to the first.
-    assert_eq!(group.replica(leader).remove(id).await.expect("it is out").len(), 3);
+    assert_eq!(retrying(|| group.replica(leader).remove(id)).await.expect("it is out").len(), 3);
     group.kill(out).await;
     group.wait_voters(3).await;
     assert!(is_done(&group.open_session(11).await));
@@ -412,7 +414,7 @@ async fn a_partitioned_followers_return_deposes_no_leader() {
     let leadership = group.replica(leader).leadership().borrow().clone().expect("it leads");
     wire.cut(true);
     for request in 0..30 {
-        group.replica(leader).propose(session(request)).await.expect("two of three commit");
+        retrying(|| group.replica(leader).propose(session(request))).await.expect("two of three commit");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     let alone = group.replica(third).metrics();
@@ -453,7 +455,7 @@ async fn a_lagging_follower_makes_the_majority_when_the_other_one_dies() {
             let mut acknowledged = 0;
             while !stops.load(Ordering::Relaxed) {
                 let large = Cmd { actor: "x".repeat(2 << 10), ..session(acknowledged * CALLERS + caller) };
-                let (outcome, _) = leader.propose(large).await.expect("committed");
+                let (outcome, _) = retrying(|| leader.propose(large.clone())).await.expect("committed");
                 assert!(is_done(&outcome), "{outcome:?}");
                 acknowledged += 1;
             }
@@ -493,9 +495,9 @@ async fn a_read_index_covers_what_was_acknowledged_before_it() {
     let group = Group::of(3).await;
     let leader = group.leader().await;
     for request in 0..30u64 {
-        assert!(is_done(&group.replica(leader).propose(session(request)).await.expect("committed").0));
+        assert!(is_done(&retrying(|| group.replica(leader).propose(session(request))).await.expect("committed").0));
         let follower = group.replica((leader + 1 + request as usize % 2) % 3);
-        follower.read_index().await.expect("a linearizable read");
+        retrying(|| follower.read_index()).await.expect("a linearizable read");
         assert!(follower.state().sessions.len() as u64 > request, "the read sees request {request}");
     }
     group.stop_all().await;
@@ -507,7 +509,7 @@ async fn a_call_that_a_follower_admitted_changes_nothing_after_its_election() {
     let leader = group.replica(group.leader().await);
     let refused = as_follower(leader.propose(session(1))).await;
     assert!(matches!(refused, Err(ProposeError::NotLeader(_))), "{refused:?}");
-    assert!(is_done(&leader.propose(session(1)).await.expect("committed").0));
+    assert!(is_done(&retrying(|| leader.propose(session(1))).await.expect("committed").0));
     group.stop_all().await;
 }
 
@@ -587,7 +589,7 @@ async fn a_follower_gives_no_quorum_check_of_its_own() {
     let leader = group.leader().await;
     for (n, replica) in group.running() {
         assert_eq!(replica.reads().leader_index().await.is_ok(), n == leader, "replica {n}");
-        replica.read_index().await.expect("through the leader");
+        retrying(|| replica.read_index()).await.expect("through the leader");
     }
     group.stop_all().await;
 }

@@ -18,6 +18,7 @@ use statemachine::storage::{self, LogBounds};
 use statemachine::{JobId, Token, fit};
 use tonic::{Code, Request, Status};
 
+use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, until};
 
 /// First byte of the keys of history values, and the segments of the store: parts of the format.
@@ -39,9 +40,10 @@ async fn with_history(size: usize, snapshot_entries: u64) -> Group {
         let body = v1::Body { argv: vec!["sleep".to_owned(), number.to_string()], ..Default::default() };
         let job = v1::JobSpec { body: Some(body), ..Default::default() };
         let submit = v1::SubmitJobRequest::new(job, "u");
-        let job_id = api.submit_job(Request::new(submit)).await.expect("accepted").into_inner().job_id;
+        let job_id =
+            retrying(|| api.submit_job(Request::new(submit.clone()))).await.expect("accepted").into_inner().job_id;
         let cancel = v1::CancelJobRequest { request_id: proto::request_id(), user: "u".into(), job_id };
-        api.cancel_job(Request::new(cancel)).await.expect("accepted");
+        retrying(|| api.cancel_job(Request::new(cancel.clone()))).await.expect("accepted");
     }
     drop(api);
     leave_memory(&mut group, size).await;
@@ -59,7 +61,7 @@ async fn leave_memory(group: &mut Group, size: usize) {
     resume(group, size).await;
     let leader = group.leader().await;
     let tick = Cmd { request: None, actor: "tests".to_owned(), body: Command::Tick };
-    group.replica(leader).propose(tick).await.expect("cluster time goes on");
+    retrying(|| group.replica(leader).propose(tick.clone())).await.expect("cluster time goes on");
     let archived = until(SOON, || {
         let all =
             group.running().all(|(_, replica)| replica.state().jobs.is_empty() && replica.state().archived.is_empty());

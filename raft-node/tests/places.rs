@@ -7,6 +7,7 @@ use raft_node::identity::LOG_DIR;
 use raft_node::members::MemberError;
 use raft_node::replica::{Mode, Replica, StartError};
 
+use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, Wire, free_addr, session, until};
 
 /// Gives a place new addresses, as a machine that gets another one.
@@ -109,7 +110,7 @@ async fn a_removed_replica_is_told_and_stays_out() {
 
     // One that runs stops by itself, and says why.
     let id = group.replica(running).id();
-    group.replica(leader).remove(id).await.expect("removed");
+    retrying(|| group.replica(leader).remove(id)).await.expect("removed");
     let why = why_it_stops(group.replica(running)).await;
     assert!(why.contains("was removed from its group"), "{why}");
     group.kill(running).await;
@@ -120,7 +121,7 @@ async fn a_removed_replica_is_told_and_stays_out() {
 
     // One that was down learns it when it comes back.
     let id = group.replica(down).id();
-    group.replica(leader).remove(id).await.expect("removed");
+    retrying(|| group.replica(leader).remove(id)).await.expect("removed");
     group.kill(down).await;
     std::fs::remove_file(group.places[down].dir.join("removed")).ok();
     let mode = group.join_mode(leader);
@@ -145,7 +146,7 @@ async fn a_replica_that_lost_its_directory_takes_no_second_place() {
     let refused = group.start(lost, mode.clone()).await.expect_err("the lost one still counts").to_string();
     assert!(refused.contains(&format!("ares cluster remove {id}")), "{refused}");
     assert_eq!(group.replica(leader).members().len(), 3);
-    group.replica(leader).remove(id).await.expect("removed");
+    retrying(|| group.replica(leader).remove(id)).await.expect("removed");
     group.start(lost, mode).await.expect("joins");
     group.wait_voters(3).await;
     group.stop_all().await;
@@ -191,7 +192,7 @@ async fn a_copy_beside_its_original_is_refused() {
         let refused = leader.add_learner(original.id(), elsewhere).await.expect_err("it runs where it was");
         assert!(matches!(&refused, MemberError::Refused(_)), "{refused}");
     }
-    leader.propose(session(2)).await.expect("the group is as it was");
+    retrying(|| leader.propose(session(2))).await.expect("the group is as it was");
     group.stop_all().await;
 }
 

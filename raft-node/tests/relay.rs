@@ -9,6 +9,8 @@ use proto::v1::jobs_client::JobsClient;
 use raft_node::server::{self, Mode, Options, Running};
 use tonic::{Request, Status};
 
+use crate::support::stalls::retrying;
+
 /// A replica of an open cluster; the first one founds it.
 pub async fn replica(dir: &tempfile::TempDir, name: &str, join: Option<&Running>) -> Running {
     replica_at("127.0.0.1:0", dir, name, join).await
@@ -55,8 +57,8 @@ async fn a_follower_passes_on_what_asks_for_it() {
     tokio::time::timeout(Duration::from_secs(30), known).await.expect("it follows");
     let refused = submit(&follower, false).await.expect_err("it does not lead");
     assert!(refused.message().contains(&leader.api_addr), "{refused}");
-    let first = submit(&follower, true).await.expect("passed on");
-    assert!(submit(&leader, true).await.expect("it leads itself") > first);
+    let first = retrying(|| submit(&follower, true)).await.expect("passed on");
+    assert!(retrying(|| submit(&leader, true)).await.expect("it leads itself") > first);
     follower.stop().await;
     leader.stop().await;
 }

@@ -93,7 +93,13 @@ fn segments_have_their_size_from_the_start_and_nothing_behind_their_frames_at_th
         spare.exists() && size(&spare) == 100_000
     });
     assert!(made, "no spare was made ahead");
-    std::thread::sleep(Duration::from_millis(100));
+    // It is ready when its thread has ended.
+    let threads: Vec<_> = std::fs::read_dir("/proc/self/task").expect("the threads").flatten().collect();
+    for thread in threads {
+        while std::fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"ares-log-spare\n") {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
     append(&log, records(41..120, 1, 1000));
     let paths = segments(dir.path());
     assert_eq!(paths.len(), 2);

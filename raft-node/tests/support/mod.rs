@@ -1,6 +1,8 @@
 //! A group of replicas in one process, on loopback, with real logs and images in temporary directories; and as much of the cluster's API as
 //! a joining replica needs.
 
+pub mod stalls;
+
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
