@@ -14,7 +14,7 @@ use crate::quota::Planned;
 use crate::reason::Reason;
 
 /// The shapes that a cycle has narrowed, by all that they depend on.
-pub(crate) type Narrowed<'a> = BTreeMap<(Inside, TenantId, &'a [Shape], Exclusions), &'a [Shape]>;
+pub(crate) type Narrowed<'a> = BTreeMap<(Inside, TenantId, u64, &'a [Shape], Exclusions), &'a [Shape]>;
 
 impl<'a> Cycle<'a> {
     /// The shapes that are tried for a job, the largest first.
@@ -27,7 +27,11 @@ impl<'a> Cycle<'a> {
             return sizes;
         }
         self.machines.look_for(&job.spec);
-        let key = (self.machines.inside(), job.tenant, sizes, exclusions.clone());
+        let end_ms = match job.spec.limit_ms {
+            0 => u64::MAX,
+            limit_ms => state.meta.clock_ms.saturating_add(limit_ms).saturating_add(job.spec.kill_grace_ms),
+        };
+        let key = (self.machines.inside(), job.tenant, end_ms, sizes, exclusions.clone());
         if let Some(narrowed) = self.narrowed.get(&key) {
             return narrowed;
         }
@@ -35,20 +39,24 @@ impl<'a> Cycle<'a> {
         let both = [of_array, of_retry].concat();
         let either = [of_array, of_retry].into_iter().filter(|nodes| (1..both.len()).contains(&nodes.len()));
         let mut choices = [both.as_slice()].into_iter().chain(either);
-        let narrowed = choices.find_map(|nodes| self.without(job.tenant, sizes, nodes)).unwrap_or(sizes);
+        let narrowed = choices.find_map(|nodes| self.without(job.tenant, end_ms, sizes, nodes)).unwrap_or(sizes);
         self.narrowed.insert(key, narrowed);
         narrowed
     }
 
-    /// The shapes without these nodes, if the smallest could run on others once they are free.
-    fn without(&mut self, tenant: TenantId, sizes: &[Shape], nodes: &[NodeId]) -> Option<&'a [Shape]> {
+    /// The shapes without these nodes, if the smallest could run on others once they are free. Those that are
+    /// reserved before `end_ms` don't count: the job might wait for months.
+    fn without(&mut self, tenant: TenantId, end_ms: u64, sizes: &[Shape], nodes: &[NodeId]) -> Option<&'a [Shape]> {
         let state = self.machines.state;
         let mut sizes = sizes.to_vec();
         for shape in &mut sizes {
             let names = nodes.iter().map(|node| state.node_name(*node).to_owned());
             shape.machines.get_or_insert_default().without.extend(names);
         }
-        let smallest = sizes.last()?;
+        let mut smallest = sizes.last()?.clone();
+        let reserved = self.machines.reserved_by(end_ms).map(|node| state.node_name(node).to_owned());
+        smallest.machines.get_or_insert_default().without.extend(reserved);
+        let smallest = &smallest;
         let reason = bottleneck(&self.machines, self.cache, smallest);
         self.steps += self.cache.fleet.looks(smallest);
         let quota = || Planned::default().hit_on_all_machines(state, tenant, smallest);

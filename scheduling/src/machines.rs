@@ -119,6 +119,14 @@ impl<'a> Machines<'a> {
         self.not_before_ms = from_ms;
     }
 
+    /// The machines of other reservations than the examined job's that begin by then.
+    pub(crate) fn reserved_by(&self, end_ms: u64) -> impl Iterator<Item = NodeId> {
+        let others = self.windows.iter().enumerate().filter(|(nth, _)| Some(*nth) != self.inside);
+        others
+            .filter(move |(_, window)| window.from_ms <= end_ms)
+            .flat_map(|(_, window)| window.record.nodes.iter().copied())
+    }
+
     /// The reservation of the examined job.
     pub(crate) fn inside(&self) -> Option<usize> {
         self.inside

@@ -1,6 +1,7 @@
 //! Placement after failures: of a job, of an array's tasks, and of a node.
 
 use scheduling::{Cache, Limits, plan};
+use statemachine::command::{CreateReservation, Machines};
 use statemachine::{Command, JobId, NodeId, Token};
 
 use crate::site::{Site, gpus, hgx, on_nodes};
@@ -46,6 +47,20 @@ fn a_retry_returns_to_its_node_if_no_other_is_in_service_or_it_is_requeued() {
 
     let (mut site, nodes, job, _) = waiting_retry();
     site.command(Command::Requeue { job });
+    assert_eq!(starts(&site), [(job, nodes[1])]);
+}
+
+#[test]
+fn a_retry_does_not_wait_for_the_end_of_a_maintenance() {
+    let (mut site, nodes, job, _) = waiting_retry();
+    site.command(Command::CreateReservation(Box::new(CreateReservation {
+        name: "spring".into(),
+        maintenance: true,
+        machines: Machines { names: vec!["n0".into()], ..Machines::default() },
+        start_wall_ms: site.state.meta.wall_ms + 3_600_000,
+        duration_ms: 600_000,
+        ..CreateReservation::default()
+    })));
     assert_eq!(starts(&site), [(job, nodes[1])]);
 }
 
