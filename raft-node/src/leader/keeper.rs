@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use planted::{Bug, planted};
 use statemachine::command::DueCause;
-use statemachine::record::{LeasePhase, PartState, VerdictKind};
+use statemachine::record::{Lease, LeasePhase, PartState, VerdictKind};
 use statemachine::{Command, NodeId, SessionId, State, Token};
 
 use super::hearing::Hearing;
@@ -225,7 +225,7 @@ impl Keeper {
     fn is_silent(&mut self, state: &State, token: Token, node: NodeId, epoch: u64, now_ms: u64) -> bool {
         let Some(lease) = state.leases.get(&token) else { return false };
         let Some(part) = lease.value.parts.iter().find(|part| part.node == node) else { return false };
-        if matches!(part.state, PartState::Released | PartState::Stuck) {
+        if matches!(part.state, PartState::Released | PartState::Stuck) || awaits_history(state, &lease.value) {
             return false;
         }
         let since_ms = if part.epoch == epoch {
@@ -264,6 +264,7 @@ impl Keeper {
         for (token, lease) in state.leases.iter().filter(|(_, lease)| lease.value.verdict.is_none()) {
             let lease = &lease.value;
             let cause = match (lease.phase, lease.started_ms) {
+                _ if awaits_history(state, lease) => continue,
                 (LeasePhase::Prepare | LeasePhase::Go, _)
                     if lease.starts_since_ms().is_some_and(|since_ms| cluster_now_ms > since_ms + start_timeout_ms) =>
                 {
@@ -295,6 +296,16 @@ impl Keeper {
         }
         commands
     }
+}
+
+/// An attempt of the backup may have succeeded since, so it does not time out before its nodes have reported. Its job could
+/// not start again until then anyway.
+fn awaits_history(state: &State, lease: &Lease) -> bool {
+    let Some(reconciliation) = &state.meta.reconciliation else { return false };
+    let job = state.jobs.get(&lease.task.job).map(|job| &job.value);
+    lease.verdict.is_none()
+        && job.is_some_and(|job| job.holds.restore && job.origin().is_none())
+        && lease.parts.iter().any(|part| reconciliation.awaited.contains(&part.node))
 }
 
 fn part_is_live(state: &State, token: Token, node: NodeId) -> bool {

@@ -162,6 +162,19 @@ fn a_heartbeat_of_another_epoch_is_not_heard_and_is_sent_to_register() {
 }
 
 #[test]
+fn a_lease_of_the_backup_waits_for_its_node_until_the_job_is_released() {
+    let mut site = Site::new();
+    site.start();
+    site.world.run(Command::Restore { generation: 9, within_ms: 0 });
+    site.keeper = Keeper::new(&site.world.state, 0);
+    assert_eq!([site.due(0), site.due(100 * TTL_MS)], [vec![], vec![]]);
+    site.world.run(Command::Release { job: statemachine::JobId(1) });
+    site.due(100 * TTL_MS);
+    site.due(200 * TTL_MS);
+    assert!(site.keeper.is_ending(site.token, site.node));
+}
+
+#[test]
 fn after_a_restore_an_agent_is_sent_to_register_until_another_one_has() {
     let mut site = Site::new();
     site.world.run(Command::Restore { generation: 9, within_ms: 0 });
