@@ -112,6 +112,8 @@ fn a_restored_cluster_adopts_what_ran_since_the_backup() {
     let mut cluster = Cluster::start();
     cluster.agent("n1", &[]);
     cluster.agent("n2", &[]);
+    // A restored cluster waits only for the nodes of its backup.
+    cluster.until("both have joined", |cluster| cluster.json(&["nodes"]).as_array().is_some_and(|all| all.len() == 2));
     let [starts, gate, copy, new] =
         ["starts", "gate", "copy", "new"].map(|name| cluster.path(name).display().to_string());
     let short = cluster.submit(&["--hold"], &format!("echo short >>'{starts}'"));
