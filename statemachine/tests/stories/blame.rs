@@ -142,19 +142,6 @@ fn probation_lasts_a_week_from_the_return() {
 }
 
 #[test]
-fn a_job_that_requeues_itself_and_exits_at_once_runs_again() {
-    for is_owner in [true, false] {
-        let mut world = World::new();
-        let (node, _) = world.register(machine("n1", 1, 2));
-        world.run_as("ann", None, Command::SubmitJob(one_gpu().into()));
-        let (job, token) = (JobId(1), world.place(JobId(1), &[node]).unwrap());
-        world.run_as(if is_owner { "ann" } else { "" }, None, Command::Requeue { job });
-        world.report(node, token, ended(0, 1, 0)).unwrap();
-        assert_eq!(world.shown(job), if is_owner { "PENDING" } else { "SUCCEEDED" });
-    }
-}
-
-#[test]
 fn a_requeue_loop_backs_off_until_an_attempt_runs_for_a_minute() {
     for (level, expected_s) in [(2, [0; 6]), (LEVEL, [0, 0, 1, 2, 0, 0])] {
         let mut world = World { level, ..World::new() };

@@ -83,14 +83,19 @@ fn a_requeued_attempt_is_preempted_and_goes_back_to_its_old_place() {
 
 #[test]
 fn work_that_was_done_before_the_signal_is_a_success_and_after_it_a_preemption() {
-    for (cause, code, shown) in
-        [(ExitCause::Own, 0, "SUCCEEDED"), (ExitCause::Stopped, 0, "PENDING"), (ExitCause::Own, 1, "PENDING")]
-    {
-        let mut world = World::new();
+    for (level, actor, cause, code, shown) in [
+        (LEVEL, "", ExitCause::Own, 0, "SUCCEEDED"),
+        (LEVEL, "", ExitCause::Stopped, 0, "PENDING"),
+        (LEVEL, "", ExitCause::Own, 1, "PENDING"),
+        // A script that ends by requeuing its job calls as the owner.
+        (LEVEL, "ada", ExitCause::Own, 0, "PENDING"),
+        (2, "ada", ExitCause::Own, 0, "SUCCEEDED"),
+    ] {
+        let mut world = World { level, ..World::new() };
         let (node, id, token) = running(&mut world);
-        world.run(Command::Requeue { job: id });
+        world.run_as(actor, None, Command::Requeue { job: id });
         world.report(node, token, exited(cause, code)).ok();
-        assert_eq!(world.shown(id), shown, "{cause:?} {code}");
+        assert_eq!(world.shown(id), shown, "{level} {actor:?} {cause:?} {code}");
     }
 }
 
