@@ -1,0 +1,1 @@
+//! Typed requests and JSON views shared by the command line and the HTTP API.
