@@ -6,13 +6,13 @@ use crate::exit::Failure;
 use crate::words::counted;
 
 /// Most ranges in one array: the cluster's limit.
-pub const RANGES: usize = 64;
+pub const MAX_RANGES: usize = 64;
 
 /// The value of `--array`.
 pub fn parse(text: &str) -> Result<v1::Array, Failure> {
     const MANY: &str = "number the tasks without gaps, and let each compute its value: \
                         -- sh -c 'python3 train.py $((ARES_TASK_INDEX * 2))'";
-    read(text, RANGES).map_err(|what| {
+    read(text, MAX_RANGES).map_err(|what| {
         let is_long = what.starts_with("it has more than ");
         let advice = if is_long { MANY } else { "write such as 0-99, 1,4,7-9, 0-15:4 or 0-999%50" };
         Failure::usage(format!("--array {text:?}: {what}")).advise(advice)
@@ -78,7 +78,7 @@ pub fn join(ranges: &mut Vec<v1::IndexRange>) {
 }
 
 /// What two lists of ranges have in common.
-pub fn common(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
+pub fn intersection(ranges: &[v1::IndexRange], others: &[v1::IndexRange]) -> Vec<v1::IndexRange> {
     let cut = |range: &v1::IndexRange, other: &v1::IndexRange| {
         let cut = v1::IndexRange { first: range.first.max(other.first), last: range.last.min(other.last) };
         (cut.first <= cut.last).then_some(cut)
@@ -126,13 +126,13 @@ pub fn all_indexes(ranges: &[v1::IndexRange]) -> String {
 
 /// The same; a long list is cut off with dots.
 pub fn indexes(ranges: &[v1::IndexRange]) -> String {
-    const SHOWN: usize = 4;
-    let shown = all_indexes(&ranges[..ranges.len().min(SHOWN)]);
-    format!("{shown}{}", if ranges.len() > SHOWN { ",..." } else { "" })
+    const MAX_SHOWN: usize = 4;
+    let shown = all_indexes(&ranges[..ranges.len().min(MAX_SHOWN)]);
+    format!("{shown}{}", if ranges.len() > MAX_SHOWN { ",..." } else { "" })
 }
 
 /// The hint about `--array 200`, which is one task.
-pub fn alone(array: &v1::Array) -> Option<String> {
+pub fn single_task_hint(array: &v1::Array) -> Option<String> {
     let [v1::IndexRange { first, last }] = array.ranges.as_slice() else { return None };
     (first == last && *first > 1)
         .then(|| format!("--array {first} is one task, with index {first}: --array 0-{} is {first} tasks.", first - 1))
@@ -197,17 +197,17 @@ pub fn summary(progress: &v1::ArrayProgress) -> String {
 mod tests {
     use super::*;
 
-    fn told(text: &str) -> Result<(Vec<(u32, u32)>, u32), String> {
+    fn parsed_ranges(text: &str) -> Result<(Vec<(u32, u32)>, u32), String> {
         let array = parse(text).map_err(|failure| failure.message)?;
         Ok((array.ranges.iter().map(|range| (range.first, range.last)).collect(), array.throttle))
     }
 
     #[test]
     fn indexes_are_read_as_they_are_written_elsewhere() {
-        assert_eq!(told("0-99"), Ok((vec![(0, 99)], 0)));
-        assert_eq!(told("7-9,1,4%2"), Ok((vec![(1, 1), (4, 4), (7, 9)], 2)));
-        assert_eq!(told("0-15:4"), Ok((vec![(0, 0), (4, 4), (8, 8), (12, 12)], 0)));
-        assert_eq!(told("0-4,5-9,10"), Ok((vec![(0, 10)], 0)), "neighbours are one range");
+        assert_eq!(parsed_ranges("0-99"), Ok((vec![(0, 99)], 0)));
+        assert_eq!(parsed_ranges("7-9,1,4%2"), Ok((vec![(1, 1), (4, 4), (7, 9)], 2)));
+        assert_eq!(parsed_ranges("0-15:4"), Ok((vec![(0, 0), (4, 4), (8, 8), (12, 12)], 0)));
+        assert_eq!(parsed_ranges("0-4,5-9,10"), Ok((vec![(0, 10)], 0)), "neighbours are one range");
     }
 
     #[test]
@@ -224,13 +224,13 @@ mod tests {
             ("0-9:0", "the step \"0\" is no number from 1 on"),
             ("0-999:2", "it has more than 64 ranges, the limit"),
         ] {
-            assert_eq!(told(text), Err(format!("--array {text:?}: {what}")));
+            assert_eq!(parsed_ranges(text), Err(format!("--array {text:?}: {what}")));
         }
     }
 
     #[test]
     fn one_index_is_no_number_of_tasks() {
-        let told = |text: &str| parse(text).ok().and_then(|array| alone(&array)).unwrap_or_default();
+        let told = |text: &str| parse(text).ok().and_then(|array| single_task_hint(&array)).unwrap_or_default();
         assert_eq!(told("200"), "--array 200 is one task, with index 200: --array 0-199 is 200 tasks.");
         assert!(told("200%10").ends_with("--array 0-199 is 200 tasks."));
         assert_eq!(["0", "1", "0-199", "3,5"].map(told), [""; 4]);

@@ -8,7 +8,7 @@
 use std::process::ExitCode;
 
 use proto::{Error, reason, v1};
-use trust::{PLAINTEXT, is_lasting};
+use trust::{PLAINTEXT, is_permanent_error};
 
 use crate::owner::through_sudo;
 
@@ -21,7 +21,7 @@ pub const UNAVAILABLE: u8 = 6;
 pub const TIMED_OUT: u8 = 7;
 /// The command did its work, and its output can't be written, or a job's output or input was cut off; the same code as
 /// EX_IOERR of sysexits.h.
-pub const UNWRITTEN: u8 = 74;
+pub const IO_ERROR: u8 = 74;
 /// The infrastructure lost the job for good.
 pub const LOST: u8 = 75;
 /// The time limit ended the job, which left no code of its own but 0; the same code as timeout(1).
@@ -142,7 +142,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         use tonic::Code;
         match error {
-            Error::Unreachable(text) if is_lasting(&text) => {
+            Error::Unreachable(text) if is_permanent_error(&text) => {
                 let advice = unlike(&text);
                 Failure::new(UNAVAILABLE, format!("no replica can be trusted: {text}")).advise(advice)
             }

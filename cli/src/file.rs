@@ -13,7 +13,7 @@ use crate::exit::{FAILURE, Failure, NOT_FOUND};
 const WORKBOOKS: [&[u8]; 2] = [b"PK\x03\x04", b"\xd0\xcf\x11\xe0"];
 
 /// Most bytes of a file, unpacked.
-const BYTES: u64 = 2 << 30;
+const MAX_FILE_BYTES: u64 = 2 << 30;
 
 /// A file's text; gzip is recognized by its first bytes.
 pub fn text(path: &Path) -> Result<String, Failure> {
@@ -23,7 +23,7 @@ pub fn text(path: &Path) -> Result<String, Failure> {
 /// The text that is piped to this command.
 pub fn piped() -> Result<String, Failure> {
     let mut bytes = Vec::new();
-    std::io::stdin().lock().take(BYTES).read_to_end(&mut bytes)?;
+    std::io::stdin().lock().take(MAX_FILE_BYTES).read_to_end(&mut bytes)?;
     valid("stdin", &bytes)
 }
 
@@ -52,14 +52,14 @@ fn bytes(path: &Path) -> Result<Vec<u8>, Failure> {
         Failure::new(code, format!("{} can't be read: {error}", path.display()))
     };
     let mut bytes = Vec::new();
-    File::open(path).and_then(|file| file.take(BYTES + 1).read_to_end(&mut bytes)).map_err(unread)?;
+    File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)).map_err(unread)?;
     if bytes.starts_with(&[0x1f, 0x8b]) {
         let mut unpacked = Vec::new();
-        MultiGzDecoder::new(bytes.as_slice()).take(BYTES + 1).read_to_end(&mut unpacked).map_err(unread)?;
+        MultiGzDecoder::new(bytes.as_slice()).take(MAX_FILE_BYTES + 1).read_to_end(&mut unpacked).map_err(unread)?;
         bytes = unpacked;
     }
-    if bytes.len() as u64 > BYTES {
-        return Err(Failure::usage(format!("{} has more than {} GiB", path.display(), BYTES >> 30))
+    if bytes.len() as u64 > MAX_FILE_BYTES {
+        return Err(Failure::usage(format!("{} has more than {} GiB", path.display(), MAX_FILE_BYTES >> 30))
             .advise("choose a shorter time, or fewer columns"));
     }
     if WORKBOOKS.iter().any(|begin| bytes.starts_with(begin)) {

@@ -29,7 +29,7 @@ pub struct Global {
         value_name = "FORMAT"
     )]
     #[arg(id = "output", hide_env_values = true, hide_possible_values = true)]
-    pub asked: output::Asked,
+    pub asked: output::RequestedFormat,
     /// `asked`, if it is none of those that only one command has.
     #[arg(skip)]
     pub output: output::Format,

@@ -28,7 +28,7 @@ const GIVES_UP: &str = "it is how many seconds a call to the cluster may take: -
 const LIMITS: &str = "it is how many seconds a call to the cluster may take: --time-limit 10m ends the job";
 
 /// One sentence of advice, for cases in which clap's most similar name would be a wrong guess.
-pub fn answer(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
+pub fn suggest(error: &clap::Error, args: &[OsString]) -> Option<Failure> {
     let of_a_job = ["submit", "run", "dev"].iter().any(|verb| args.iter().any(|arg| arg == verb));
     let named = |kind| match error.get(kind) {
         Some(ContextValue::String(named)) => named.as_str(),
@@ -560,7 +560,7 @@ mod tests {
             let words = shlex::split(line).expect("whole quotes");
             let args: Vec<OsString> = ["ares".to_owned()].into_iter().chain(words).map(OsString::from).collect();
             let error = crate::Cli::try_parse_from(&args).expect_err("it is wrong");
-            let failure = answer(&error, &args).unwrap_or_else(|| panic!("{line}: {error}"));
+            let failure = suggest(&error, &args).unwrap_or_else(|| panic!("{line}: {error}"));
             let told = format!("{} {}", failure.message, crate::exit::sentence(&failure.advice));
             assert!(told.contains(wanted), "{line}: {told}");
         }
@@ -593,7 +593,7 @@ mod tests {
         {
             let args: Vec<OsString> = ["ares"].into_iter().chain(line.split(' ')).map(OsString::from).collect();
             let error = crate::Cli::try_parse_from(&args).expect_err("it is wrong");
-            assert!(answer(&error, &args).is_none(), "{line}");
+            assert!(suggest(&error, &args).is_none(), "{line}");
             let told = plain_usage(error, &args).to_string();
             assert!(told.contains(wanted) && !told.contains("as a value"), "{told}");
         }

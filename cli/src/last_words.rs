@@ -12,13 +12,13 @@ static LINE: AtomicPtr<String> = AtomicPtr::new(std::ptr::null_mut());
 
 /// The line is printed if a signal comes while this exists. One at a time.
 #[must_use]
-pub struct LastWords {
+pub struct InterruptMessage {
     caught: Vec<Signal>,
 }
 
-impl LastWords {
+impl InterruptMessage {
     /// A signal that is ignored or handled stays so.
-    pub fn are(line: &str) -> Self {
+    pub fn install(line: &str) -> Self {
         let mut words = Self { caught: Vec::new() };
         words.change(line);
         for number in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP] {
@@ -36,7 +36,7 @@ impl LastWords {
     }
 }
 
-impl Drop for LastWords {
+impl Drop for InterruptMessage {
     fn drop(&mut self) {
         self.caught.iter().copied().for_each(make_deadly);
     }

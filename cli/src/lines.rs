@@ -9,9 +9,9 @@ use gpu_agent::agent::item::{Word, words};
 use crate::excerpt::Source;
 use crate::exit::Failure;
 use crate::job::definitions;
-use crate::options::{self, Line, Said, nearest, overrides};
+use crate::options::{self, Line, ParsedOption, nearest, overrides};
 use crate::script::code;
-use crate::slurm::{self, Fate, Theirs};
+use crate::slurm::{self, Translation, SlurmOption};
 
 const ARES: &str = "#ARES";
 const SLURM: &str = "#SBATCH";
@@ -22,7 +22,7 @@ const REPEATED: [&str; 2] = ["device", "mount"];
 
 /// An option of Ares that a file asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wish {
+pub struct Directive {
     /// Its long name, without dashes.
     pub option: String,
     /// As it would be typed, such as `--gpus=2`.
@@ -33,8 +33,8 @@ pub struct Wish {
 
 /// What the lines of a script ask for.
 #[derive(Debug, Default)]
-pub struct Found {
-    pub wishes: Vec<Wish>,
+pub struct ScriptDirectives {
+    pub wishes: Vec<Directive>,
     /// What the user should know about options that have no effect.
     pub remarks: Vec<String>,
 }
@@ -57,17 +57,17 @@ pub fn has_some(text: &str) -> Option<&'static str> {
 
 /// Refuses what can't be had. `said`: the options of the command line, and `left_out`: those of Slurm that it leaves out,
 /// both by their long names without dashes.
-pub fn wishes(source: &Source, said: &[String], left_out: &[String]) -> Result<Found, Failure> {
+pub fn parse_directives(source: &Source, said: &[String], left_out: &[String]) -> Result<ScriptDirectives, Failure> {
     let lines = Lines::of(source)?;
     let ours = of_ares(source, &lines.ares)?;
-    let mut found = Found::default();
+    let mut found = ScriptDirectives::default();
     if let Some(late) = lines.late {
         let line = 1 + source.text[..late.start].matches('\n').count();
         found.remarks.push(format!("{}: line {line} stands behind the first command, and is not read.", source.name));
     }
     let theirs = slurm::options(lines.slurm).map_err(|word| {
         source
-            .wrong(&word.at, format!("{:?} belongs to no option", word.text))
+            .error_at(&word.at, format!("{:?} belongs to no option", word.text))
             .advise("write NAME=VALUE without blanks")
     })?;
     let said: Vec<String> = said.iter().cloned().chain(ours.iter().map(|wish| wish.option.clone())).collect();
@@ -84,12 +84,12 @@ pub fn wishes(source: &Source, said: &[String], left_out: &[String]) -> Result<F
     let mut lacking = Vec::new();
     for (theirs, fate) in theirs {
         match fate {
-            Fate::Same(words) => found.wishes.extend(words.into_iter().map(|word| wish(word, &theirs))),
+            Translation::Same(words) => found.wishes.extend(words.into_iter().map(|word| translated_directive(word, &theirs))),
             // A script with #ARES lines was made for Ares, too: what only Slurm has is for Slurm.
-            Fate::Lacking(_) if !ours.is_empty() => {
+            Translation::Lacking(_) if !ours.is_empty() => {
                 found.remarks.push(format!("{}: {} is left out.", source.name, theirs.name));
             }
-            Fate::Lacking(near) => lacking.push((theirs, near)),
+            Translation::Lacking(near) => lacking.push((theirs, near)),
         }
     }
     if !lacking.is_empty() {
@@ -100,22 +100,22 @@ pub fn wishes(source: &Source, said: &[String], left_out: &[String]) -> Result<F
 }
 
 /// The words of the script's `#SBATCH` lines.
-pub fn slurms(source: &Source) -> Result<Vec<String>, Failure> {
+pub fn sbatch_words(source: &Source) -> Result<Vec<String>, Failure> {
     Ok(Lines::of(source)?.slurm.into_iter().map(|word| word.text).collect())
 }
 
 /// An option of Ares that stands for one of Slurm.
-pub fn wish(word: String, theirs: &Theirs) -> Wish {
+pub fn translated_directive(word: String, theirs: &SlurmOption) -> Directive {
     let name = word.trim_start_matches('-').split('=').next().unwrap_or_default();
-    Wish { option: name.to_owned(), words: vec![word], at: theirs.at.clone() }
+    Directive { option: name.to_owned(), words: vec![word], at: theirs.at.clone() }
 }
 
 /// All at once, or the user would meet one after the other.
-fn refusal(source: &Source, lacking: &[(Theirs, &str)]) -> Failure {
+fn refusal(source: &Source, lacking: &[(SlurmOption, &str)]) -> Failure {
     let told: Vec<String> = lacking.iter().map(|(theirs, near)| format!("{}: {near}", theirs.name)).collect();
     let names: Vec<&str> = lacking.iter().map(|(theirs, _)| theirs.name.trim_start_matches('-')).collect();
-    let mut failure = source.wrong(&lacking[0].0.at, told.join("; "));
-    let others = lacking[1..].iter().map(|(theirs, _)| source.wrong(&theirs.at, "").excerpt);
+    let mut failure = source.error_at(&lacking[0].0.at, told.join("; "));
+    let others = lacking[1..].iter().map(|(theirs, _)| source.error_at(&theirs.at, "").excerpt);
     failure.excerpt =
         std::iter::once(std::mem::take(&mut failure.excerpt)).chain(others).collect::<Vec<_>>().join("\n");
     failure.advise(format!("--leave-out {} submits it without", names.join(",")))
@@ -135,7 +135,7 @@ impl Lines {
                 }
                 let read = words(code(rest)).map_err(|quote| {
                     let at = start + quote;
-                    source.wrong(&(at..at + 1), "this quote is not closed")
+                    source.error_at(&(at..at + 1), "this quote is not closed")
                 })?;
                 found.extend(
                     read.into_iter().map(|Word { text, at }| Word { text, at: start + at.start..start + at.end }),
@@ -158,7 +158,7 @@ fn is_command(line: &str) -> bool {
 }
 
 /// The options of `#ARES` lines, where `-o` and `--output` name the file for the output, as with `#SBATCH`.
-fn of_ares(source: &Source, words: &[Word]) -> Result<Vec<Wish>, Failure> {
+fn of_ares(source: &Source, words: &[Word]) -> Result<Vec<Directive>, Failure> {
     let output = |text: &str| match text.strip_prefix("--output").or_else(|| text.strip_prefix("-o")) {
         Some(rest) if rest.is_empty() || rest.starts_with('=') => format!("--stdout{rest}"),
         Some(rest) if !text.starts_with("--") => format!("--stdout={rest}"),
@@ -166,13 +166,13 @@ fn of_ares(source: &Source, words: &[Word]) -> Result<Vec<Wish>, Failure> {
     };
     let texts: Vec<String> = words.iter().map(|word| output(&word.text)).collect();
     let definitions = definitions();
-    let (said, next) = options::said(&definitions, &texts);
+    let (said, next) = options::parse_options(&definitions, &texts);
     if let Some(word) = words.get(next) {
         return Err(unread(source, &definitions, word));
     }
-    let wish = |(nth, one): (usize, &Said)| {
+    let wish = |(nth, one): (usize, &ParsedOption)| {
         let last = said.get(nth + 1).map_or(next, |other| other.at).saturating_sub(1).max(one.at);
-        Wish { option: one.name().to_owned(), words: vec![one.word()], at: words[one.at].at.start..words[last].at.end }
+        Directive { option: one.name().to_owned(), words: vec![one.word()], at: words[one.at].at.start..words[last].at.end }
     };
     Ok(said.iter().enumerate().map(wish).collect())
 }
@@ -184,13 +184,13 @@ fn unread(source: &Source, definitions: &clap::Command, word: &Word) -> Failure 
         |option: &Arg| option.get_long() == Some(name) || option.get_short().map(String::from).as_deref() == Some(name);
     if !word.text.starts_with('-') {
         return source
-            .wrong(&word.at, format!("{:?} belongs to no option", word.text))
+            .error_at(&word.at, format!("{:?} belongs to no option", word.text))
             .advise("quotes keep words together");
     }
     if definitions.get_arguments().any(is_known) {
-        return source.wrong(&word.at, format!("{} lacks its value", word.text));
+        return source.error_at(&word.at, format!("{} lacks its value", word.text));
     }
-    let failure = source.wrong(&word.at, format!("there is no option {}", word.text));
+    let failure = source.error_at(&word.at, format!("there is no option {}", word.text));
     match nearest(definitions.get_arguments(), name) {
         Some(near) => failure.advise(format!("did you mean --{near}?")),
         None => failure.advise("the options that describe a job may stand there: ares help submit"),
@@ -198,24 +198,24 @@ fn unread(source: &Source, definitions: &clap::Command, word: &Word) -> Failure 
 }
 
 /// Whether the command line says an option that goes before this one of a file.
-pub fn goes_before(line: &Line, said: &[Said], wish: &Wish) -> bool {
+pub fn goes_before(line: &Line, said: &[ParsedOption], wish: &Directive) -> bool {
     let option = line.command.get_arguments().find(|option| option.get_long() == Some(wish.option.as_str()));
-    let is_over = |one: &Said| option.is_some_and(|option| overrides(&line.command, one.option, option));
+    let is_over = |one: &ParsedOption| option.is_some_and(|option| overrides(&line.command, one.option, option));
     !ADDED.contains(&wish.option.as_str()) && said.iter().any(is_over)
 }
 
 /// What counts of several files, the last of which go first, in the order of a command line.
-pub fn merged(files: Vec<Vec<Wish>>) -> Vec<Wish> {
+pub fn merged(files: Vec<Vec<Directive>>) -> Vec<Directive> {
     let definitions = definitions();
     let option = |name: &str| definitions.get_arguments().find(|option| option.get_long() == Some(name));
-    let mut counting: Vec<Wish> = Vec::new();
+    let mut counting: Vec<Directive> = Vec::new();
     for wishes in files.into_iter().rev() {
         let before = counting.clone();
         for wish in wishes.into_iter().rev() {
             let is_added = ADDED.contains(&wish.option.as_str());
             let is_repeated = REPEATED.contains(&wish.option.as_str());
-            let is_again = |other: &Wish| other.option == wish.option && !is_repeated;
-            let goes_before = |other: &Wish| match (option(&other.option), option(&wish.option)) {
+            let is_again = |other: &Directive| other.option == wish.option && !is_repeated;
+            let goes_before = |other: &Directive| match (option(&other.option), option(&wish.option)) {
                 (Some(said), Some(option)) => overrides(&definitions, said, option),
                 _ => false,
             };
@@ -237,7 +237,7 @@ mod tests {
     }
 
     fn words(lines: &str) -> Result<String, String> {
-        let found = wishes(&source(lines), &[], &["exclusive".to_owned()]);
+        let found = parse_directives(&source(lines), &[], &["exclusive".to_owned()]);
         let found = found.map_err(|failure| format!("{}. {}\n{}", failure.message, failure.advice, failure.excerpt))?;
         assert!(found.remarks[0].ends_with("stands behind the first command, and is not read."), "{:?}", found.remarks);
         Ok(found.wishes.into_iter().flat_map(|wish| wish.words).collect::<Vec<_>>().join(" "))

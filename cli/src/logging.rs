@@ -17,18 +17,18 @@ use tracing_subscriber::prelude::*;
 use tracing_subscriber::{Registry, reload};
 
 /// Most lines that wait to be written; further ones are dropped and counted.
-const WAITING: usize = 10_000;
+const MAX_QUEUED_LINES: usize = 10_000;
 /// How long the program's end waits for the last lines.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The target of a replica's audit records. They are logged at every level, unless the filter names them.
 const AUDIT: &str = "audit";
 
-/// What is logged, for [`choose`].
+/// What is logged, for [`set_filter`].
 static FILTER: OnceLock<reload::Handle<Targets, Registry>> = OnceLock::new();
 
 /// Changes what a daemon logs.
-pub fn choose(filter: &str) {
+pub fn set_filter(filter: &str) {
     if let Some(Err(error)) = FILTER.get().map(|chosen| chosen.reload(parsed(filter, true))) {
         eprintln!("ares: the log filter stays as it is: {error}");
     }
@@ -52,7 +52,7 @@ fn parsed(filter: &str, daemon: bool) -> Targets {
 }
 
 /// Starts logging. The result is dropped at the program's end, and then waits for the last lines.
-pub fn start(filter: &str, daemon: bool) -> Written {
+pub fn start(filter: &str, daemon: bool) -> FlushGuard {
     let to_journal = daemon && is_journal();
     let (writer, written) = match daemon {
         true => {
@@ -63,7 +63,7 @@ pub fn start(filter: &str, daemon: bool) -> Written {
             };
             (writer, written)
         }
-        false => (BoxMakeWriter::new(io::stderr), Written(None)),
+        false => (BoxMakeWriter::new(io::stderr), FlushGuard(None)),
     };
     let (filter, chosen) = reload::Layer::new(parsed(filter, daemon));
     let _ = FILTER.set(chosen);
@@ -139,18 +139,18 @@ struct Lines {
 }
 
 /// Waits for the last lines when it is dropped; see [`start`].
-pub struct Written(Option<SyncSender<Item>>);
+pub struct FlushGuard(Option<SyncSender<Item>>);
 
 impl Lines {
-    fn to(out: impl Write + Send + 'static) -> (Self, Written) {
-        let (waiting, lines) = sync_channel(WAITING);
+    fn to(out: impl Write + Send + 'static) -> (Self, FlushGuard) {
+        let (waiting, lines) = sync_channel(MAX_QUEUED_LINES);
         let left_out = Arc::<AtomicU64>::default();
         let missing = left_out.clone();
         let started = std::thread::Builder::new().name("log".to_owned()).spawn(move || write(&lines, &missing, out));
         if let Err(error) = started {
             eprintln!("ares: no logging: {error}");
         }
-        (Self { waiting: waiting.clone(), left_out }, Written(Some(waiting)))
+        (Self { waiting: waiting.clone(), left_out }, FlushGuard(Some(waiting)))
     }
 }
 
@@ -190,10 +190,10 @@ fn write(lines: &Receiver<Item>, left_out: &AtomicU64, mut out: impl Write) {
     }
 }
 
-impl Drop for Written {
+impl Drop for FlushGuard {
     fn drop(&mut self) {
         let Some(waiting) = self.0.take() else { return };
-        let until = Instant::now() + LAST_LINES;
+        let until = Instant::now() + FLUSH_TIMEOUT;
         let (done, written) = sync_channel(1);
         let mut end = Item::End(done);
         while let Err(TrySendError::Full(item)) = waiting.try_send(end) {
@@ -257,11 +257,11 @@ mod tests {
         let reader = Reader::default();
         let (mut lines, written) = Lines::to(reader.clone());
         let stuck = reader.0.lock().expect("no panic");
-        for number in 0..WAITING + 100 {
+        for number in 0..MAX_QUEUED_LINES + 100 {
             lines.write_all(format!("line {number}\n").as_bytes()).expect("never an error");
         }
         drop(stuck);
-        while reader.0.lock().expect("no panic").iter().filter(|byte| **byte == b'\n').count() < WAITING {
+        while reader.0.lock().expect("no panic").iter().filter(|byte| **byte == b'\n').count() < MAX_QUEUED_LINES {
             std::thread::yield_now();
         }
         lines.write_all(b"last\n").expect("never an error");

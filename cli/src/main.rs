@@ -120,11 +120,11 @@ fn main() -> ExitCode {
     if args.get(1).is_some_and(|arg| arg == "shim") {
         return ExitCode::from(gpu_agent::shim::main(&args[2..]).clamp(0, 255) as u8);
     }
-    let service::Completed { words, file } = match service::completed(&args) {
+    let service::ExpandedArgs { words, file } = match service::expand_args(&args) {
         Ok(completed) => completed,
         Err(failure) => return failure.report(),
     };
-    let given = match from_files::completed(words) {
+    let given = match from_files::expand_args(words) {
         Ok(given) => given,
         Err(failure) => return failure.report(),
     };
@@ -132,8 +132,8 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         // Help and version are not errors; anything else is exit code 2.
         Err(error) => {
-            let of_file = file.and_then(|file| file.explained(&error)).or_else(|| given.explained(&error));
-            if let Some(failure) = of_file.or_else(|| habits::answer(&error, &args)) {
+            let of_file = file.and_then(|file| file.locate_error(&error)).or_else(|| given.locate_error(&error));
+            if let Some(failure) = of_file.or_else(|| habits::suggest(&error, &args)) {
                 return failure.report();
             }
             habits::plain_usage(error, &args).exit()
@@ -151,7 +151,7 @@ fn main() -> ExitCode {
     let _written = logging::start(&cli.global.log, cli.command.is_daemon());
     match commands::run(cli.command, cli.global) {
         Ok(code) => code,
-        Err(failure) => connect::gate::explained(failure).report(),
+        Err(failure) => connect::gate::explain_failure(failure).report(),
     }
 }
 

@@ -11,7 +11,7 @@ use crate::progress::{Progress, bar};
 use crate::words::counted;
 
 /// Calls at a time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 
 /// Returns what the changes did, and the exit code. A job that has ended in the meantime is no failure.
 pub async fn change<J, T, F>(targets: Vec<J>, change: impl Fn(J) -> F) -> (Vec<T>, ExitCode)
@@ -19,7 +19,7 @@ where
     F: Future<Output = Result<T, Failure>>,
 {
     let all = targets.len() as u64;
-    let mut changes = stream::iter(targets).map(change).buffer_unordered(AT_ONCE);
+    let mut changes = stream::iter(targets).map(change).buffer_unordered(MAX_CONCURRENT);
     let (mut done, mut refusals, mut progress) = (Vec::new(), Refusals::default(), Progress::new());
     let (mut tried, mut ended) = (0, 0);
     while let Some(changed) = changes.next().await {
@@ -73,9 +73,9 @@ mod tests {
 
     #[tokio::test]
     async fn each_reason_is_told_once_and_an_end_is_no_failure() {
-        let targets = |ids: std::ops::Range<u64>| ids.map(|id| Target::Job(JobRef::of(id))).collect::<Vec<_>>();
+        let targets = |ids: std::ops::Range<u64>| ids.map(|id| Target::Job(JobRef::from_id(id))).collect::<Vec<_>>();
         let refuse = |target: Target| {
-            let reason = if target == Target::Job(JobRef::of(3)) { reason::NOT_OWNER } else { reason::ALREADY_ENDED };
+            let reason = if target == Target::Job(JobRef::from_id(3)) { reason::NOT_OWNER } else { reason::ALREADY_ENDED };
             std::future::ready(Err::<(), _>(Failure { reason: reason.name.to_owned(), ..Failure::new(5, "no") }))
         };
         assert_eq!(change(targets(1..3), refuse).await, (Vec::new(), ExitCode::SUCCESS));

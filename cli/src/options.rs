@@ -11,7 +11,7 @@ const VERBS: [&str; 3] = ["submit", "run", "dev"];
 
 /// An option that words say.
 #[derive(Clone, Debug)]
-pub struct Said<'a> {
+pub struct ParsedOption<'a> {
     pub option: &'a Arg,
     /// `None` for one that takes none.
     pub value: Option<String>,
@@ -19,7 +19,7 @@ pub struct Said<'a> {
     pub at: usize,
 }
 
-impl Said<'_> {
+impl ParsedOption<'_> {
     pub fn name(&self) -> &str {
         self.option.get_long().unwrap_or_default()
     }
@@ -35,7 +35,7 @@ impl Said<'_> {
 
 /// The options with which these words begin, and the number of words that they take. The next one is no option, or none
 /// that can be read.
-pub fn said<'a>(command: &'a Command, words: &[String]) -> (Vec<Said<'a>>, usize) {
+pub fn parse_options<'a>(command: &'a Command, words: &[String]) -> (Vec<ParsedOption<'a>>, usize) {
     let (mut said, mut at) = (Vec::new(), 0);
     while let Some((mut options, takes_next)) = words.get(at).and_then(|word| of_word(command, word, at)) {
         if takes_next {
@@ -49,7 +49,7 @@ pub fn said<'a>(command: &'a Command, words: &[String]) -> (Vec<Said<'a>>, usize
 }
 
 /// The options in this word, and whether the value of the last one is the next word. `None`: it is no known option.
-fn of_word<'a>(command: &'a Command, word: &str, at: usize) -> Option<(Vec<Said<'a>>, bool)> {
+fn of_word<'a>(command: &'a Command, word: &str, at: usize) -> Option<(Vec<ParsedOption<'a>>, bool)> {
     if let Some(long) = word.strip_prefix("--").filter(|long| !long.is_empty()) {
         let (name, value) = long.split_once('=').map_or((long, None), |(name, value)| (name, Some(value.to_owned())));
         let has_name = |option: &&Arg| {
@@ -57,7 +57,7 @@ fn of_word<'a>(command: &'a Command, word: &str, at: usize) -> Option<(Vec<Said<
         };
         let option = command.get_arguments().find(has_name)?;
         let takes_next = option.get_action().takes_values() && value.is_none();
-        return Some((vec![Said { option, value, at }], takes_next));
+        return Some((vec![ParsedOption { option, value, at }], takes_next));
     }
     let letters = word.strip_prefix('-').filter(|letters| !letters.is_empty() && !letters.starts_with('-'))?;
     let mut said = Vec::new();
@@ -67,10 +67,10 @@ fn of_word<'a>(command: &'a Command, word: &str, at: usize) -> Option<(Vec<Said<
             let value = &letters[place + letter.len_utf8()..];
             let is_here = !value.is_empty();
             let value = is_here.then(|| value.strip_prefix('=').unwrap_or(value).to_owned());
-            said.push(Said { option, value, at });
+            said.push(ParsedOption { option, value, at });
             return Some((said, !is_here));
         }
-        said.push(Said { option, value: None, at });
+        said.push(ParsedOption { option, value: None, at });
     }
     Some((said, false))
 }
@@ -92,16 +92,16 @@ impl Line {
         words.iter().find(is_verb)?;
         let mut root = words.get(1).and_then(|name| Cli::brief(name)).unwrap_or_else(Cli::command);
         root.build();
-        let verb = 1 + said(&root, words.get(1..)?).1;
+        let verb = 1 + parse_options(&root, words.get(1..)?).1;
         let name = words.get(verb).filter(is_verb)?;
         let command = root.find_subcommand(name)?.clone();
-        let next = verb + 1 + said(&command, &words[verb + 1..]).1;
+        let next = verb + 1 + parse_options(&command, &words[verb + 1..]).1;
         Some(Self { command, verb, next })
     }
 
     /// The options behind the verb.
-    pub fn said(&self, words: &[String]) -> Vec<Said<'_>> {
-        said(&self.command, &words[self.verb + 1..self.next]).0
+    pub fn parsed_options(&self, words: &[String]) -> Vec<ParsedOption<'_>> {
+        parse_options(&self.command, &words[self.verb + 1..self.next]).0
     }
 }
 
@@ -156,7 +156,7 @@ mod tests {
         let read = |line: &str| {
             let words = shlex::split(line).expect("whole quotes");
             let line = Line::read(&words)?;
-            let said = line.said(&words).iter().map(Said::word).collect::<Vec<_>>().join(" ");
+            let said = line.parsed_options(&words).iter().map(ParsedOption::word).collect::<Vec<_>>().join(" ");
             Some((said, words.get(line.next).cloned().unwrap_or_default()))
         };
         for (line, said, next) in [

@@ -7,7 +7,7 @@ use comfy_table::{ContentArrangement, Table, presets};
 pub use proto::json::time;
 use serde_json::Value;
 
-use crate::exit::{Failure, UNWRITTEN};
+use crate::exit::{Failure, IO_ERROR};
 
 /// Whether a line stands on the terminal that the next message has to replace.
 static HAS_LINE: AtomicBool = AtomicBool::new(false);
@@ -17,7 +17,7 @@ pub const TO_END: &str = "\x1b[K";
 
 /// What `-o` names.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Asked {
+pub enum RequestedFormat {
     #[default]
     Table,
     Json,
@@ -32,21 +32,21 @@ pub enum Asked {
 /// The formats that every command supports.
 const FORMATS: &str = "write table, json, jsonl or name";
 
-impl Asked {
+impl RequestedFormat {
     /// `None` for those that only one command has.
     pub fn format(self) -> Option<Format> {
         match self {
-            Asked::Table => Some(Format::Table),
-            Asked::Json => Some(Format::Json),
-            Asked::Jsonl => Some(Format::Jsonl),
-            Asked::Name => Some(Format::Name),
-            Asked::Html | Asked::Csv => None,
+            RequestedFormat::Table => Some(Format::Table),
+            RequestedFormat::Json => Some(Format::Json),
+            RequestedFormat::Jsonl => Some(Format::Jsonl),
+            RequestedFormat::Name => Some(Format::Name),
+            RequestedFormat::Html | RequestedFormat::Csv => None,
         }
     }
 
     /// The refusal of a command that does not have this format.
     pub fn refused(self) -> Failure {
-        let only = if self == Asked::Csv {
+        let only = if self == RequestedFormat::Csv {
             "only ares history and ares report have -o csv"
         } else {
             "only ares simulate has -o html"
@@ -178,17 +178,17 @@ pub fn text(text: &str) {
 /// `ares queue | head`; any other error ends it with a message.
 pub fn raw(bytes: &[u8]) {
     if let Err(error) = while_read(bytes) {
-        std::process::exit(unwritten(&error).into());
+        std::process::exit(write_error_code(&error).into());
     }
 }
 
 /// The exit code of a command whose output can't be written, which it tells unless the reader has left.
-pub fn unwritten(error: &std::io::Error) -> u8 {
+pub fn write_error_code(error: &std::io::Error) -> u8 {
     if error.kind() == std::io::ErrorKind::BrokenPipe {
         return 0;
     }
     eprintln!("ares: the output can't be written: {error}.");
-    UNWRITTEN
+    IO_ERROR
 }
 
 /// The same for a command that goes on without a reader, as in `ares run -- ... | head -1`. After an error nothing more

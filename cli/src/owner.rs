@@ -11,7 +11,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use rustix::process::geteuid;
 
 /// The deepest path is `DIR/attempts/TOKEN/...`.
-const DEPTH: usize = 6;
+const MAX_DEPTH: usize = 6;
 
 /// The advice for a file that reached the largest size that the program may write.
 pub const TOO_LARGE: &str = "raise the limit on the size of files: ulimit -f unlimited in the shell that starts it, or LimitFSIZE=infinity in the \
@@ -49,7 +49,7 @@ fn loose_link(dir: &Path, error: &str) -> Option<String> {
 
 /// How to take off the attribute that keeps even root from changing a file. `None`: there is none.
 fn unlock(dir: &Path) -> Option<String> {
-    let (path, of) = match find(dir, DEPTH, &|path: &Path, _: &fs::Metadata| is_locked(path).then(|| path.to_owned())) {
+    let (path, of) = match find(dir, MAX_DEPTH, &|path: &Path, _: &fs::Metadata| is_locked(path).then(|| path.to_owned())) {
         Some(path) => (path, format!("-R -a -i {}", dir.display())),
         None => {
             let above = dir.ancestors().skip(1).find(|path| is_locked(path))?;
@@ -79,7 +79,7 @@ fn advice_to(own: u32, dir: &Path, error: &str) -> Option<String> {
             "make the directory first, for the user that runs this: sudo install -d -m 700 -o {own} {dir}"
         ));
     }
-    let (path, owner) = foreign(dir, own, DEPTH)?;
+    let (path, owner) = foreign(dir, own, MAX_DEPTH)?;
     let owner = if owner == 0 { "root".to_owned() } else { format!("the user with id {owner}") };
     if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none()) {
         return Some(format!(
@@ -190,12 +190,12 @@ mod tests {
         let empty = tempfile::tempdir().expect("a directory");
         assert!(told(empty.path()).contains("its disk is not mounted"));
         assert!(told(dir.path()).contains(&format!("sudo chown -R {}", own + 1)));
-        assert_eq!(foreign(dir.path(), own, DEPTH), None);
-        assert_eq!(foreign(dir.path(), own + 1, DEPTH), Some((dir.path().to_owned(), own)));
+        assert_eq!(foreign(dir.path(), own, MAX_DEPTH), None);
+        assert_eq!(foreign(dir.path(), own + 1, MAX_DEPTH), Some((dir.path().to_owned(), own)));
         if own != 0 {
             return eprintln!("SKIPPED: only root gives a file away");
         }
         std::os::unix::fs::chown(inner.join("1.log"), Some(12), None).expect("given away");
-        assert_eq!(foreign(dir.path(), own, DEPTH), Some((inner.join("1.log"), 12)));
+        assert_eq!(foreign(dir.path(), own, MAX_DEPTH), Some((inner.join("1.log"), 12)));
     }
 }

@@ -9,7 +9,7 @@ use rustix::io::{Errno, pread, read};
 use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, tee};
 
 /// Most bytes in one piece.
-pub const PIECE: usize = 64 << 10;
+pub const MAX_CHUNK_BYTES: usize = 64 << 10;
 
 pub struct Peek {
     from: OwnedFd,
@@ -49,15 +49,15 @@ impl Peek {
     }
 
     /// Waits for the next piece; empty at the end.
-    pub fn look(&self) -> io::Result<Vec<u8>> {
-        let mut piece = vec![0; PIECE];
+    pub fn peek(&self) -> io::Result<Vec<u8>> {
+        let mut piece = vec![0; MAX_CHUNK_BYTES];
         loop {
             let looked = match &self.kind {
                 Kind::File => {
                     seek(&self.from, SeekFrom::Current(0)).and_then(|at| pread(&self.from, &mut piece[..], at))
                 }
                 Kind::Pipe { reader, writer } => self.wait(None).and_then(|_| {
-                    let copied = tee(&self.from, writer, PIECE, SpliceFlags::NONBLOCK)?;
+                    let copied = tee(&self.from, writer, MAX_CHUNK_BYTES, SpliceFlags::NONBLOCK)?;
                     let mut length = 0;
                     while length < copied {
                         length += read(reader, &mut piece[length..copied])?;
@@ -84,10 +84,10 @@ impl Peek {
                 let _ = seek(&self.from, SeekFrom::Current(count as i64));
             }
             Kind::Pipe { .. } => {
-                let mut taken = vec![0; count.min(PIECE)];
+                let mut taken = vec![0; count.min(MAX_CHUNK_BYTES)];
                 let now = Timespec { tv_sec: 0, tv_nsec: 0 };
                 while count > 0 && self.wait(Some(&now)).is_ok_and(|ready| ready > 0) {
-                    let most = count.min(PIECE);
+                    let most = count.min(MAX_CHUNK_BYTES);
                     match read(&self.from, &mut taken[..most]) {
                         Ok(0) => return,
                         Ok(length) => count -= length,
@@ -145,15 +145,15 @@ mod tests {
         for from in [OwnedFd::from(reader.try_clone().unwrap()), file.try_clone().unwrap().into()] {
             let peek = Peek::new(from);
             for _ in 0..2 {
-                assert_eq!(peek.look().unwrap(), b"one\ntwo\n");
+                assert_eq!(peek.peek().unwrap(), b"one\ntwo\n");
             }
             peek.take(4);
-            assert_eq!(peek.look().unwrap(), b"two\n");
+            assert_eq!(peek.peek().unwrap(), b"two\n");
         }
         let mut left = (String::new(), String::new());
         reader.read_to_string(&mut left.0).unwrap();
         file.read_to_string(&mut left.1).unwrap();
         assert_eq!(left, ("two\n".to_owned(), "two\n".to_owned()));
-        assert!(Peek::new(reader.into()).look().unwrap().is_empty(), "its end");
+        assert!(Peek::new(reader.into()).peek().unwrap().is_empty(), "its end");
     }
 }

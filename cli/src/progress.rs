@@ -29,7 +29,7 @@ impl Progress {
         self.has_reader
     }
 
-    pub fn tell(&mut self, text: &str) {
+    pub fn update(&mut self, text: &str) {
         if !self.has_reader {
             return;
         }
@@ -39,9 +39,9 @@ impl Progress {
 
     /// The same for what changes faster than anybody reads.
     pub fn now_and_then(&mut self, text: impl FnOnce() -> String) {
-        const PACE: Duration = Duration::from_millis(100);
-        if self.has_reader && self.drawn.is_none_or(|drawn| drawn.elapsed() >= PACE) {
-            self.tell(&text());
+        const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+        if self.has_reader && self.drawn.is_none_or(|drawn| drawn.elapsed() >= REDRAW_INTERVAL) {
+            self.update(&text());
         }
     }
 }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn without_a_terminal_nothing_is_told() {
         let mut progress = Progress { has_reader: false, drawn: None };
-        progress.tell("half");
+        progress.update("half");
         progress.now_and_then(|| panic!("no text is needed"));
         assert!(progress.drawn.is_none());
     }

@@ -125,16 +125,16 @@ mod tests {
 
     use super::*;
 
-    fn told(reason: reason::Reason, message: &str) -> (String, String) {
+    fn message_and_advice(reason: reason::Reason, message: &str) -> (String, String) {
         let failure = by_options(proto::Failure::from(error::refusal(reason, message)).into());
         (failure.message, failure.advice)
     }
 
     #[test]
     fn a_name_that_exists_is_told_with_the_command_that_changes_it() {
-        let (_, advice) = told(reason::CONFLICT, "tenant \"vision\" exists already");
+        let (_, advice) = message_and_advice(reason::CONFLICT, "tenant \"vision\" exists already");
         assert_eq!(advice, "ares tenant set vision changes it");
-        let (_, advice) = told(reason::CONFLICT, "reservation \"spring\" exists already");
+        let (_, advice) = message_and_advice(reason::CONFLICT, "reservation \"spring\" exists already");
         assert!(advice.ends_with("ares reservation delete spring"), "{advice}");
     }
 
@@ -142,7 +142,7 @@ mod tests {
     fn times_and_durations_are_told_as_people_read_them() {
         let message =
             "node n1 is set aside by \"a\" from 1000 to 3600000 (wall time, ms), which overlaps 60000 to 120000";
-        let (message, advice) = told(reason::CONFLICT, message);
+        let (message, advice) = message_and_advice(reason::CONFLICT, message);
         let wanted = format!(
             "node n1 is set aside by \"a\" from {} to {}, which overlaps {} to {}",
             time(1_000),
@@ -151,7 +151,7 @@ mod tests {
             time(120_000)
         );
         assert_eq!((message, advice.as_str()), (wanted, OTHER_WINDOW));
-        let (message, advice) = told(reason::INVALID_SPEC, "evict_in_ms is 3456000000, the limit is 2678400000");
+        let (message, advice) = message_and_advice(reason::INVALID_SPEC, "evict_in_ms is 3456000000, the limit is 2678400000");
         assert_eq!(
             (message.as_str(), advice.as_str()),
             ("--evict-after is 40 d, the limit is 31 d", "correct --evict-after")

@@ -1,6 +1,6 @@
 //! Finds the files that a shell's script needs before it starts, and the programs that it calls, without running it.
 
-use gpu_agent::shim::command::is_of_the_shell;
+use gpu_agent::shim::command::is_shell_builtin;
 
 /// Shells that take a script after `-c`.
 const SHELLS: [&str; 5] = ["sh", "bash", "dash", "zsh", "ksh"];
@@ -48,7 +48,7 @@ pub fn named(behind: &str) -> (&str, &str, &str) {
 
 /// Where a reader of a script's words is.
 #[derive(Clone, Copy, Default)]
-struct Place<'a> {
+struct ScanState<'a> {
     program: Option<&'a str>,
     /// Behind a `>`: the script creates the file of the next word.
     is_target: bool,
@@ -56,7 +56,7 @@ struct Place<'a> {
     is_elsewhere: bool,
 }
 
-impl Place<'_> {
+impl ScanState<'_> {
     /// Another command in the same directory.
     fn another(self) -> Self {
         Self { is_elsewhere: self.is_elsewhere, ..Self::default() }
@@ -68,7 +68,7 @@ impl Place<'_> {
 pub fn needed(script: &str) -> Vec<String> {
     let words = words(script);
     let mut needed = Vec::new();
-    let (mut now, mut outer) = (Place::default(), Vec::new());
+    let (mut now, mut outer) = (ScanState::default(), Vec::new());
     for (at, word) in words.iter().enumerate() {
         let word = word.as_str();
         match (word, now.program) {
@@ -79,7 +79,7 @@ pub fn needed(script: &str) -> Vec<String> {
                 // `$(which python3) train.py`, but not `X=$(date) python3 train.py`.
                 let is_value = at.checked_sub(1).is_some_and(|before| is_variable(&words[before]));
                 let is_program = word == "$(" && !is_value;
-                outer.push(Place {
+                outer.push(ScanState {
                     program: program.or(is_program.then_some(word)),
                     is_target: now.is_target && word == "$(",
                     is_elsewhere: now.is_elsewhere || program == Some("cd"),
@@ -170,7 +170,7 @@ pub fn traps_late(script: &str, signal: &str) -> bool {
     let calls = calls(script);
     let behind = calls.iter().position(|call| call == "trap").map_or(calls.len(), |at| at + 1);
     let calls = &calls[behind..];
-    let is_short = |call: &str| QUICK.contains(&call) || SHORT.contains(&call) || is_of_the_shell(call);
+    let is_short = |call: &str| QUICK.contains(&call) || SHORT.contains(&call) || is_shell_builtin(call);
     let is_work = |call: &str| call != "&" && !is_short(call);
     let is_before = |at: usize| calls.get(at + 1).is_none_or(|next| next != "&") && is_work(&calls[at]);
     !calls.iter().any(|call| call == "wait") && (0..calls.len()).any(is_before)

@@ -9,7 +9,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::exit::{Failure, HUNG_UP, INTERRUPTED, TERMINATED};
 
 /// A cluster that is well answers a submission within this time.
-const ANSWERS_SOON: Duration = Duration::from_secs(1);
+const SUBMIT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Undoes what the parent process may have passed on: blocked signals, and an ignored SIGCHLD, with which no process
 /// learns how its children ended. Call it before any thread is made.
@@ -63,7 +63,7 @@ impl Signals {
         };
         // One act can send two signals: `timeout` does, and so does a terminal that closes.
         let second = async {
-            tokio::time::sleep(ANSWERS_SOON).await;
+            tokio::time::sleep(SUBMIT_GRACE_PERIOD).await;
             eprintln!("Interrupted: waiting for the cluster's answer, to cancel the job; once more leaves at once.");
             loop {
                 match self.next().await {
@@ -135,12 +135,12 @@ pub fn tell_of_limits() -> io::Result<()> {
 
 fn tell_at(number: rustix::process::Signal, what: &'static str) -> io::Result<()> {
     // One write after the other may fail.
-    const AGAIN: Duration = Duration::from_secs(60);
+    const LOG_INTERVAL: Duration = Duration::from_secs(60);
     let mut reached = signal(SignalKind::from_raw(number.as_raw()))?;
     tokio::spawn(async move {
         while reached.recv().await.is_some() {
             tracing::error!("{what}");
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(LOG_INTERVAL).await;
         }
     });
     Ok(())

@@ -159,7 +159,7 @@ const OUTRANKED: [(&str, &str); 6] = [
 
 /// An option as a script has it, by its long name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Theirs {
+pub struct SlurmOption {
     pub name: String,
     pub value: String,
     pub at: Range<usize>,
@@ -167,7 +167,7 @@ pub struct Theirs {
 
 /// What becomes of an option.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Translation {
     /// These options of Ares ask for the same.
     Same(Vec<String>),
     /// The job would be another one without it. What comes closest.
@@ -175,7 +175,7 @@ pub enum Fate {
 }
 
 /// The parts of a script's request on which the translation of its other options depends.
-struct Asked {
+struct RequestContext {
     names_nodes: bool,
     nodes: u32,
     /// Tasks, and their GPUs, on each machine.
@@ -187,9 +187,9 @@ struct Asked {
     ranks: u32,
 }
 
-impl Asked {
+impl RequestContext {
     /// `said`: options of Ares that go before the script's, without dashes.
-    fn of(options: &[Theirs], said: &[String]) -> Self {
+    fn of(options: &[SlurmOption], said: &[String]) -> Self {
         let value = |name: &str| options.iter().find(|option| option.name == name).map(|option| option.value.as_str());
         let number =
             |name: &str| value(name).and_then(|value| least(value).parse::<u32>().ok()).filter(|value| *value > 0);
@@ -213,8 +213,8 @@ impl Asked {
 }
 
 /// `--mem=4G -c 4 -N2`: each option with its value. An error is a word that belongs to none.
-pub fn options(words: Vec<Word>) -> Result<Vec<Theirs>, Word> {
-    let mut options: Vec<Theirs> = Vec::new();
+pub fn options(words: Vec<Word>) -> Result<Vec<SlurmOption>, Word> {
+    let mut options: Vec<SlurmOption> = Vec::new();
     for word in words {
         let text = word.text.as_str();
         let parts = match text.strip_prefix("--") {
@@ -224,7 +224,7 @@ pub fn options(words: Vec<Word>) -> Result<Vec<Theirs>, Word> {
         };
         match (parts, options.last_mut()) {
             (Some((name, value)), _) => {
-                options.push(Theirs { name: long(name), value: value.to_owned(), at: word.at.clone() });
+                options.push(SlurmOption { name: long(name), value: value.to_owned(), at: word.at.clone() });
             }
             (None, Some(last)) if last.value.is_empty() && !FLAGS.contains(&last.name.as_str()) => {
                 (last.value, last.at.end) = (text.to_owned(), word.at.end);
@@ -243,22 +243,22 @@ fn long(name: &str) -> String {
 }
 
 /// What becomes of a script's options. `said`: options of Ares that go before them, without dashes.
-pub fn translated(options: Vec<Theirs>, said: &[String]) -> Vec<(Theirs, Fate)> {
+pub fn translated(options: Vec<SlurmOption>, said: &[String]) -> Vec<(SlurmOption, Translation)> {
     let options = effective(options);
-    let asked = Asked::of(&options, said);
-    let fate = |theirs: &Theirs| {
+    let asked = RequestContext::of(&options, said);
+    let fate = |theirs: &SlurmOption| {
         let name = theirs.name.as_str();
         if let Some(device) = name.strip_prefix("--gres=") {
             let is_share = SHARES.contains(&device.split(':').next().unwrap_or_default());
-            return if is_share { Fate::Lacking(NO_SHARES) } else { Fate::Same(vec![format!("--device={device}")]) };
+            return if is_share { Translation::Lacking(NO_SHARES) } else { Translation::Same(vec![format!("--device={device}")]) };
         }
         match SAME.iter().find(|(long, ..)| *long == name) {
-            Some((.., ours)) => Fate::Same(translate(name, ours, &theirs.value, &asked)),
-            None if QUIET.iter().any(|(long, _)| *long == name) => Fate::Same(Vec::new()),
-            None => Fate::Lacking(LACKING.iter().find(|(long, ..)| *long == name).map_or(UNKNOWN, |(.., near)| *near)),
+            Some((.., ours)) => Translation::Same(translate(name, ours, &theirs.value, &asked)),
+            None if QUIET.iter().any(|(long, _)| *long == name) => Translation::Same(Vec::new()),
+            None => Translation::Lacking(LACKING.iter().find(|(long, ..)| *long == name).map_or(UNKNOWN, |(.., near)| *near)),
         }
     };
-    let with_fate = |theirs: Theirs| {
+    let with_fate = |theirs: SlurmOption| {
         let fate = fate(&theirs);
         (theirs, fate)
     };
@@ -281,27 +281,27 @@ pub fn in_their_words(text: &str) -> String {
 }
 
 /// The tasks that a script wants on each machine.
-pub fn tasks(options: &[Theirs]) -> u32 {
-    Asked::of(options, &[]).tasks
+pub fn tasks(options: &[SlurmOption]) -> u32 {
+    RequestContext::of(options, &[]).tasks
 }
 
 /// The options of a script that count in Slurm: of equal ones the last. `--gres` becomes an option for each resource.
-fn effective(options: Vec<Theirs>) -> Vec<Theirs> {
-    let resources = |theirs: Theirs| -> Vec<Theirs> {
+fn effective(options: Vec<SlurmOption>) -> Vec<SlurmOption> {
+    let resources = |theirs: SlurmOption| -> Vec<SlurmOption> {
         let resource = |one: &str| {
             let one = one.trim_start_matches("gres").trim_start_matches([':', '/']);
             let (name, value) = match one.split_once(':').unwrap_or((one, "1")) {
                 ("gpu", count) => ("--gpus-per-node".to_owned(), count.to_owned()),
                 _ => (format!("--gres={one}"), String::new()),
             };
-            Theirs { name, value, at: theirs.at.clone() }
+            SlurmOption { name, value, at: theirs.at.clone() }
         };
         if theirs.name != "--gres" {
             return vec![theirs];
         }
         theirs.value.split(',').filter(|one| *one != "none").map(resource).collect()
     };
-    let options: Vec<Theirs> = options.into_iter().flat_map(resources).collect();
+    let options: Vec<SlurmOption> = options.into_iter().flat_map(resources).collect();
     let counts = |at: &usize| {
         let name = &options[*at].name;
         let is_there = |other: &str| options.iter().any(|option| option.name == other);
@@ -313,7 +313,7 @@ fn effective(options: Vec<Theirs>) -> Vec<Theirs> {
 
 /// Translates one option. Slurm counts some resources for the whole job; Ares counts them per machine if the job names
 /// machines, and cores and memory per process.
-fn translate(theirs: &str, ours: &str, value: &str, asked: &Asked) -> Vec<String> {
+fn translate(theirs: &str, ours: &str, value: &str, asked: &RequestContext) -> Vec<String> {
     let one = |value: &str| vec![format!("{ours}={value}")];
     let on_each = |all: u32| if all.is_multiple_of(asked.nodes) { all / asked.nodes } else { all };
     let number = || value.parse::<u32>().unwrap_or(1);
@@ -386,8 +386,8 @@ fn least(value: &str) -> &str {
 
 /// `n[01-03,7],m1`: the names one by one. A longer list stays as it is.
 fn machines(list: &str) -> String {
-    const MOST: usize = 128;
-    trace_simulator::slurm::machines(list, MOST).map_or_else(|| list.to_owned(), |names| names.join(","))
+    const MAX_HOSTLIST_NODES: usize = 128;
+    trace_simulator::slurm::machines(list, MAX_HOSTLIST_NODES).map_or_else(|| list.to_owned(), |names| names.join(","))
 }
 
 /// The size multiplied by `times` and divided by `parts`.
@@ -422,9 +422,9 @@ mod tests {
     fn said(line: &str, said: &[&str]) -> String {
         let options = options(words(line).expect("whole quotes")).expect("options alone");
         let said: Vec<String> = said.iter().map(|name| (*name).to_owned()).collect();
-        let fate = |(theirs, fate): (Theirs, Fate)| match fate {
-            Fate::Same(ours) => ours,
-            Fate::Lacking(_) => vec![format!("[{}]", theirs.name)],
+        let fate = |(theirs, fate): (SlurmOption, Translation)| match fate {
+            Translation::Same(ours) => ours,
+            Translation::Lacking(_) => vec![format!("[{}]", theirs.name)],
         };
         translated(options, &said).into_iter().flat_map(fate).collect::<Vec<_>>().join(" ")
     }

@@ -21,16 +21,16 @@ use crate::signals::Signals;
 
 /// Ctrl-]: typed so often within this time it leaves the command alone.
 const ESCAPE: u8 = 0x1d;
-const TIMES: usize = 3;
-const WITHIN: Duration = Duration::from_secs(1);
+const ESCAPE_COUNT: usize = 3;
+const ESCAPE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Of a terminal that does not tell it.
-const SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
+const DEFAULT_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
 
 /// The terminal's settings as they were before a command got it.
-static BEFORE: Mutex<Option<Termios>> = Mutex::new(None);
+static SAVED_SETTINGS: Mutex<Option<Termios>> = Mutex::new(None);
 
 fn before() -> MutexGuard<'static, Option<Termios>> {
-    BEFORE.lock().unwrap_or_else(PoisonError::into_inner)
+    SAVED_SETTINGS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A shell stops commands in the background that use its terminal.
@@ -40,7 +40,7 @@ pub fn is_in_front() -> bool {
 
 pub fn size() -> TerminalSize {
     let known = tcgetwinsize(io::stdin()).ok().filter(|size| size.ws_row > 0 && size.ws_col > 0);
-    known.map_or(SIZE, |size| TerminalSize { rows: size.ws_row.into(), columns: size.ws_col.into() })
+    known.map_or(DEFAULT_SIZE, |size| TerminalSize { rows: size.ws_row.into(), columns: size.ws_col.into() })
 }
 
 /// Refuses a command for a terminal where there is none.
@@ -99,7 +99,7 @@ pub enum Event {
 }
 
 /// Signals that are of use while the command runs.
-struct Noticed {
+struct ConsoleSignals {
     quit: Signal,
     resized: Signal,
     paused: Signal,
@@ -115,7 +115,7 @@ pub struct Console {
     /// `None` = the caller listens to them itself.
     signals: Option<Signals>,
     was_interrupted: bool,
-    noticed: Option<Noticed>,
+    noticed: Option<ConsoleSignals>,
     has_read: bool,
     input: Option<mpsc::Receiver<Vec<u8>>>,
     escapes: Vec<Instant>,
@@ -146,7 +146,7 @@ impl Console {
     /// The command runs, and gets what is typed or piped from now on.
     pub fn begin(&mut self) -> io::Result<()> {
         if self.noticed.is_none() {
-            self.noticed = Some(Noticed {
+            self.noticed = Some(ConsoleSignals {
                 quit: signal(SignalKind::quit())?,
                 resized: signal(SignalKind::window_change())?,
                 paused: signal(SignalKind::from_raw(Number::SIGTSTP as i32))?,
@@ -202,7 +202,7 @@ impl Console {
     }
 
     /// Tells the user something while the command may have the terminal.
-    pub fn tell(&self, text: &str) {
+    pub fn notify(&self, text: &str) {
         let is_taken = before().is_some();
         let (begin, end) = if is_taken { ("\r\n", "\r") } else { ("", "") };
         eprintln!("{begin}{text}{end}");
@@ -223,7 +223,7 @@ fn input() -> io::Result<mpsc::Receiver<Vec<u8>>> {
         let from = Peek::new(stdin.as_fd().try_clone_to_owned()?);
         std::thread::spawn(move || {
             loop {
-                let piece = from.look().unwrap_or_default();
+                let piece = from.peek().unwrap_or_default();
                 from.take(piece.len());
                 let is_last = piece.is_empty();
                 if give.blocking_send(piece).is_err() || is_last {
@@ -249,8 +249,8 @@ async fn ended(signals: Option<&mut Signals>) -> u8 {
     }
 }
 
-async fn noticed(noticed: Option<&mut Noticed>) -> Event {
-    let Some(Noticed { quit, resized, paused }) = noticed else { return pending().await };
+async fn noticed(noticed: Option<&mut ConsoleSignals>) -> Event {
+    let Some(ConsoleSignals { quit, resized, paused }) = noticed else { return pending().await };
     tokio::select! {
         _ = quit.recv() => Event::Signal(Number::SIGQUIT),
         _ = resized.recv() => Event::Resized,
@@ -265,8 +265,8 @@ fn is_escape(escapes: &mut Vec<Instant>, typed: &[u8], now: Instant) -> bool {
             ESCAPE => escapes.push(now),
             _ => escapes.clear(),
         }
-        let first = escapes.len().checked_sub(TIMES).map(|at| escapes[at]);
-        first.is_some_and(|first| now.duration_since(first) <= WITHIN)
+        let first = escapes.len().checked_sub(ESCAPE_COUNT).map(|at| escapes[at]);
+        first.is_some_and(|first| now.duration_since(first) <= ESCAPE_TIMEOUT)
     })
 }
 

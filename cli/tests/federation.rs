@@ -96,7 +96,7 @@ fn secure_partners_follow_each_others_replicas() {
     assert_eq!(partner(&munich)["state"], "OK", "the new leader has asked");
 
     let ask = async |key: String| {
-        let tls = trust::Tls::of_client(berlin.ca.parse().expect("a CA")).expect("a client");
+        let tls = trust::Tls::for_client(berlin.ca.parse().expect("a CA")).expect("a client");
         let client = proto::Client::new(berlin.servers.clone(), proto::Identity::default().trusting(Some(tls)));
         let proof = Some(proto::v1::PartnerProof { cluster_id: munich.id.clone(), key });
         client.glance(proto::v1::GlanceRequest { proof, list: None }).await.expect_err("it is not the key")
@@ -241,7 +241,7 @@ fn guests_run_as(user: &str) {
     let job = munich.json(&["show", "last"]);
     let token = job["result"]["token"].as_str().and_then(|token| token.parse().ok()).expect("a token");
     let without_permit = async {
-        let tls = trust::Tls::of_client(munich.ca.parse().expect("a CA")).expect("a client");
+        let tls = trust::Tls::for_client(munich.ca.parse().expect("a CA")).expect("a client");
         let client = proto::Client::new(munich.servers.clone(), proto::Identity::default().trusting(Some(tls)));
         let address = proto::abroad::address(job["id"].as_u64().expect("an id"), 0);
         let mut relay = proto::v1::agent_logs_client::AgentLogsClient::new(

@@ -15,7 +15,7 @@ use std::io::BufRead;
 
 use serde::{Deserialize, Serialize};
 
-pub use read::{FORMAT, Header, LINE_LIMIT, Unreadable};
+pub use read::{FORMAT, Header, MAX_LINE_BYTES, ParseError};
 
 /// The verdict on a history.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +79,7 @@ impl fmt::Display for Counterexample {
 }
 
 /// Reads a history to its end, or to the first counterexample.
-pub fn judge(history: impl BufRead) -> Result<Judgement, Unreadable> {
+pub fn judge(history: impl BufRead) -> Result<Judgement, ParseError> {
     let mut lines = read::Lines::new(history);
     let header = lines.header()?;
     let mut model = model::Model::new(header);

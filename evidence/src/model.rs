@@ -7,17 +7,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::read::{Event, Header, Job, Lease, Outcome, Revision, What};
+use crate::read::{Event, Header, Job, Lease, Outcome, Revision, EventKind};
 use crate::{Counterexample, Counts, Fact};
 
 /// Position of an event in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct At {
+struct Position {
     line: u64,
     rev: u64,
 }
 
-impl At {
+impl Position {
     fn fact(self, text: impl Into<String>) -> Fact {
         Fact { line: self.line, revision: self.rev, text: text.into() }
     }
@@ -25,13 +25,13 @@ impl At {
 
 /// An open lease.
 #[derive(Clone, Debug)]
-struct Held {
-    at: At,
+struct OpenLease {
+    at: Position,
     lease: Lease,
 }
 
-impl Held {
-    fn told(&self) -> Fact {
+impl OpenLease {
+    fn to_fact(&self) -> Fact {
         let (lease, nodes) = (&self.lease, self.lease.parts.iter().map(|part| part.node.as_str()));
         let nodes: Vec<&str> = nodes.collect();
         self.at.fact(format!(
@@ -47,13 +47,13 @@ impl Held {
 /// The last attempt of a job.
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
-    at: At,
+    at: Position,
     number: u64,
     token: u64,
 }
 
 impl Attempt {
-    fn told(&self) -> Fact {
+    fn to_fact(&self) -> Fact {
         self.at.fact(format!("attempt {} with token {}", self.number, self.token))
     }
 }
@@ -81,19 +81,19 @@ const HOLE: &str =
 pub(crate) struct Model {
     header: Option<Header>,
     counts: Counts,
-    last: Option<At>,
+    last: Option<Position>,
     /// The highest token granted, to a job or to a lock.
-    highest: Option<(u64, At)>,
+    highest: Option<(u64, Position)>,
     jobs: BTreeMap<u64, Job>,
     attempts: BTreeMap<u64, Attempt>,
-    results: BTreeMap<u64, (At, Outcome)>,
-    open: BTreeMap<u64, Held>,
+    results: BTreeMap<u64, (Position, Outcome)>,
+    open: BTreeMap<u64, OpenLease>,
     open_of_job: BTreeMap<u64, u64>,
     /// By token. A closed lease never reappears.
-    closed: BTreeMap<u64, At>,
+    closed: BTreeMap<u64, Position>,
     holder: BTreeMap<String, u64>,
-    gpu_fence: BTreeMap<String, (u64, At)>,
-    job_fence: BTreeMap<u64, (u64, At)>,
+    gpu_fence: BTreeMap<String, (u64, Position)>,
+    job_fence: BTreeMap<u64, (u64, Position)>,
     lock_token: BTreeMap<String, u64>,
     /// Jobs whose last attempt was in a partner cluster or before the restore, with its token: their fence has moved without a lease here.
     abroad: BTreeMap<u64, u64>,
@@ -127,17 +127,17 @@ impl Model {
             .events
             .iter()
             .filter_map(|event| match event.what {
-                What::JobFence { token, .. } => Some(token),
+                EventKind::JobFence { token, .. } => Some(token),
                 _ => None,
             })
             .collect();
-        let lease = |event: &Event| if let What::Lease(lease) = &event.what { Some(lease.token) } else { None };
+        let lease = |event: &Event| if let EventKind::Lease(lease) = &event.what { Some(lease.token) } else { None };
         let leased: BTreeSet<u64> = revision.events.iter().filter_map(lease).collect();
         for event in &revision.events {
-            self.event(At { line: event.line, rev: revision.rev }, event, &granted, &leased)?;
+            self.event(Position { line: event.line, rev: revision.rev }, event, &granted, &leased)?;
         }
         for event in &revision.events {
-            self.settled(At { line: event.line, rev: revision.rev }, event)?;
+            self.settled(Position { line: event.line, rev: revision.rev }, event)?;
         }
         self.counts.events += revision.lines;
         Ok(())
@@ -147,7 +147,7 @@ impl Model {
         if let Some(header) = &self.header {
             let last = self.last.map_or(header.from.saturating_sub(1), |at| at.rev);
             if last != header.to {
-                let facts = vec![At { line: 1, rev: header.to }.fact("the last revision that the header promises")];
+                let facts = vec![Position { line: 1, rev: header.to }.fact("the last revision that the header promises")];
                 let what = format!("The history ends at revision {last}, its header says {}", header.to);
                 broken("history_whole", what, facts, HOLE)?;
             }
@@ -160,7 +160,7 @@ impl Model {
 
     /// Revisions are consecutive: each one changes a key, so a gap means that lines are missing.
     fn follow(&mut self, revision: &Revision) -> Verdict {
-        let at = At { line: revision.line, rev: revision.rev };
+        let at = Position { line: revision.line, rev: revision.rev };
         let begins = self.header.as_ref().map(|header| header.from);
         let expected = self.last.map(|last| last.rev.saturating_add(1)).or(begins);
         if let Some(expected) = expected.filter(|expected| *expected != at.rev) {
@@ -177,35 +177,35 @@ impl Model {
         Ok(())
     }
 
-    fn event(&mut self, at: At, event: &Event, granted: &BTreeSet<u64>, leased: &BTreeSet<u64>) -> Verdict {
+    fn event(&mut self, at: Position, event: &Event, granted: &BTreeSet<u64>, leased: &BTreeSet<u64>) -> Verdict {
         match &event.what {
-            What::Job(job) => {
+            EventKind::Job(job) => {
                 self.jobs.insert(job.job_id, job.clone());
                 Ok(())
             }
-            What::Lease(lease) if self.open.contains_key(&lease.token) => self.shown_again(at, lease),
-            What::Lease(lease) => {
+            EventKind::Lease(lease) if self.open.contains_key(&lease.token) => self.shown_again(at, lease),
+            EventKind::Lease(lease) => {
                 self.granted(at, lease, granted.contains(&lease.token) && !self.predates_restore(lease.token))
             }
-            What::LeaseClosed { token } => self.closed(at, *token),
-            What::Result(result) => self.result(at, result),
-            What::JobFence { job, token } => {
+            EventKind::LeaseClosed { token } => self.closed(at, *token),
+            EventKind::Result(result) => self.result(at, result),
+            EventKind::JobFence { job, token } => {
                 let may_leave = self.jobs.get(job).is_none_or(|job| job.abroad.is_some());
                 if !leased.contains(token) && (may_leave || self.predates_restore(*token)) {
                     self.abroad.insert(*job, *token);
                 }
                 self.job_fence(at, *job, *token)
             }
-            What::GpuFence { gpu, token } => self.gpu_fence(at, gpu, *token),
-            What::Lock { name, token } => self.lock(at, name, *token),
+            EventKind::GpuFence { gpu, token } => self.gpu_fence(at, gpu, *token),
+            EventKind::Lock { name, token } => self.lock(at, name, *token),
         }
     }
 
-    fn granted(&mut self, at: At, lease: &Lease, is_grant: bool) -> Verdict {
-        let held = Held { at, lease: lease.clone() };
+    fn granted(&mut self, at: Position, lease: &Lease, is_grant: bool) -> Verdict {
+        let held = OpenLease { at, lease: lease.clone() };
         if let Some(closed) = self.closed.get(&lease.token) {
             let what = format!("Lease {} of job {} was closed, and is there again", lease.token, lease.job_id);
-            return broken("token_grows", what, vec![closed.fact("it was closed"), held.told()], TOKEN_BACK);
+            return broken("token_grows", what, vec![closed.fact("it was closed"), held.to_fact()], TOKEN_BACK);
         }
         if is_grant {
             self.counts.grants += 1;
@@ -213,7 +213,7 @@ impl Model {
         } else if self.counts.from_the_beginning && !self.predates_restore(lease.token) {
             let what =
                 format!("Lease {} of job {} is there without ever having been granted", lease.token, lease.job_id);
-            return broken("token_grows", what, vec![held.told()], TOKEN_BACK);
+            return broken("token_grows", what, vec![held.to_fact()], TOKEN_BACK);
         } else {
             self.counts.leases_before += 1;
         }
@@ -233,15 +233,15 @@ impl Model {
     }
 
     /// An open lease is written again when its phase or verdict changes; its job, attempt and parts stay the same.
-    fn shown_again(&mut self, at: At, lease: &Lease) -> Verdict {
+    fn shown_again(&mut self, at: Position, lease: &Lease) -> Verdict {
         let Some(held) = self.open.get(&lease.token) else { return Ok(()) };
         let was = &held.lease;
         if (was.job_id, was.attempt, &was.parts) == (lease.job_id, lease.attempt, &lease.parts) {
             return Ok(());
         }
         let what = format!("Lease {} became another one while it was open", lease.token);
-        let now = Held { at, lease: lease.clone() };
-        broken("gang_whole", what, vec![held.told(), now.told()], TORN_GANG)
+        let now = OpenLease { at, lease: lease.clone() };
+        broken("gang_whole", what, vec![held.to_fact(), now.to_fact()], TORN_GANG)
     }
 
     /// A restored cluster adopts such attempts in any order. A token's high 24 bits are its generation.
@@ -249,7 +249,7 @@ impl Model {
         self.header.as_ref().is_some_and(|header| token >> 40 < u64::from(header.generation))
     }
 
-    fn new_token(&mut self, at: At, token: u64, whose: &str) -> Verdict {
+    fn new_token(&mut self, at: Position, token: u64, whose: &str) -> Verdict {
         if let Some((highest, then)) = self.highest.filter(|(highest, _)| *highest >= token) {
             let what = format!("Token {token} was granted to {whose} after token {highest}");
             let facts = vec![then.fact(format!("token {highest}")), at.fact(format!("token {token}, to {whose}"))];
@@ -259,13 +259,13 @@ impl Model {
         Ok(())
     }
 
-    fn whole_gang(&self, held: &Held) -> Verdict {
+    fn whole_gang(&self, held: &OpenLease) -> Verdict {
         let lease = &held.lease;
         let mut rank = 0u64;
         for part in &lease.parts {
             if part.first_rank != rank {
                 let what = format!("Lease {} of job {} has no rank {rank}", lease.token, lease.job_id);
-                return broken("gang_whole", what, vec![held.told()], TORN_GANG);
+                return broken("gang_whole", what, vec![held.to_fact()], TORN_GANG);
             }
             rank = part.ranks.saturating_add(rank);
         }
@@ -296,46 +296,46 @@ impl Model {
             nodes.len(),
             lease.parts.iter().map(|part| part.gpus.len()).sum::<usize>()
         );
-        broken("gang_whole", what, vec![held.told()], TORN_GANG)
+        broken("gang_whole", what, vec![held.to_fact()], TORN_GANG)
     }
 
-    fn one_attempt(&self, held: &Held) -> Verdict {
+    fn one_attempt(&self, held: &OpenLease) -> Verdict {
         let job = held.lease.job_id;
         if let Some(other) = self.open_of_job.get(&job).and_then(|token| self.open.get(token)) {
             let what = format!("Job {job} has two leases at once, {} and {}", other.lease.token, held.lease.token);
-            return broken("lease_iff_running", what, vec![other.told(), held.told()], RAN_TWICE);
+            return broken("lease_iff_running", what, vec![other.to_fact(), held.to_fact()], RAN_TWICE);
         }
         if let Some((at, result)) = self.results.get(&job) {
             let what = format!("Job {job} ended as {}, and was started again", result.outcome);
-            return broken("result_once", what, vec![at.fact(told(result)), held.told()], TWO_RESULTS);
+            return broken("result_once", what, vec![at.fact(describe_result(result)), held.to_fact()], TWO_RESULTS);
         }
         Ok(())
     }
 
-    fn next_attempt(&self, held: &Held, is_grant: bool) -> Verdict {
+    fn next_attempt(&self, held: &OpenLease, is_grant: bool) -> Verdict {
         let (job, number) = (held.lease.job_id, held.lease.attempt);
         match self.attempts.get(&job) {
             // The history has no numbers of a partner's attempts.
             _ if self.abroad.contains_key(&job) => Ok(()),
             Some(last) if is_grant && number != last.number.saturating_add(1) => {
                 let what = format!("Job {job} had attempt {}, the next one is {number}", last.number);
-                broken("retries_bounded", what, vec![last.told(), held.told()], ATTEMPT_BACK)
+                broken("retries_bounded", what, vec![last.to_fact(), held.to_fact()], ATTEMPT_BACK)
             }
             None if is_grant && self.counts.from_the_beginning && self.jobs.contains_key(&job) && number != 1 => {
                 let what = format!("The first attempt of job {job} is number {number}");
-                broken("retries_bounded", what, vec![held.told()], ATTEMPT_BACK)
+                broken("retries_bounded", what, vec![held.to_fact()], ATTEMPT_BACK)
             }
             _ => Ok(()),
         }
     }
 
-    fn gpus_free(&mut self, held: &Held) -> Verdict {
+    fn gpus_free(&mut self, held: &OpenLease) -> Verdict {
         let mut seen = BTreeSet::new();
         for part in &held.lease.parts {
             for gpu in &part.gpus {
                 if !seen.insert(gpu) {
                     let what = format!("Lease {} has GPU {gpu} twice", held.lease.token);
-                    return broken("gpu_in_one_lease", what, vec![held.told()], GPU_SHARED);
+                    return broken("gpu_in_one_lease", what, vec![held.to_fact()], GPU_SHARED);
                 }
                 let other = self.holder.get(gpu).and_then(|token| self.open.get(token));
                 let Some(other) = other else { continue };
@@ -349,13 +349,13 @@ impl Model {
                     "GPU {gpu} of {} is in lease {} of job {} and in lease {} of job {}",
                     part.node, other.lease.token, other.lease.job_id, held.lease.token, held.lease.job_id
                 );
-                return broken("gpu_in_one_lease", what, vec![other.told(), held.told()], GPU_SHARED);
+                return broken("gpu_in_one_lease", what, vec![other.to_fact(), held.to_fact()], GPU_SHARED);
             }
         }
         Ok(())
     }
 
-    fn closed(&mut self, at: At, token: u64) -> Verdict {
+    fn closed(&mut self, at: Position, token: u64) -> Verdict {
         self.closed.insert(token, at);
         let Some(held) = self.open.remove(&token) else { return Ok(()) };
         self.open_of_job.remove(&held.lease.job_id);
@@ -367,17 +367,17 @@ impl Model {
         Ok(())
     }
 
-    fn result(&mut self, at: At, result: &Outcome) -> Verdict {
+    fn result(&mut self, at: Position, result: &Outcome) -> Verdict {
         let job = result.job_id;
         if let Some((first, before)) = self.results.get(&job) {
             let what = format!("Job {job} has two committed results, {} and {}", before.outcome, result.outcome);
-            let facts = vec![first.fact(told(before)), at.fact(told(result))];
+            let facts = vec![first.fact(describe_result(before)), at.fact(describe_result(result))];
             return broken("result_once", what, facts, TWO_RESULTS);
         }
         if let Some(last) = self.abroad.get(&job).filter(|last| result.token.is_some_and(|token| token != **last)) {
             let what =
                 format!("The result of job {job} is not of its last attempt, which had token {last} in a partner");
-            return broken("result_once", what, vec![at.fact(told(result))], TWO_RESULTS);
+            return broken("result_once", what, vec![at.fact(describe_result(result))], TWO_RESULTS);
         }
         if let Some(last) = self.attempts.get(&job).filter(|_| !self.abroad.contains_key(&job)) {
             let stale = result.token.is_some_and(|token| token != last.token) || result.attempt != last.number;
@@ -387,7 +387,7 @@ impl Model {
                     "The result of job {job} is of attempt {} with {token}; its last attempt was {} with token {}",
                     result.attempt, last.number, last.token
                 );
-                return broken("result_once", what, vec![last.told(), at.fact(told(result))], TWO_RESULTS);
+                return broken("result_once", what, vec![last.to_fact(), at.fact(describe_result(result))], TWO_RESULTS);
             }
         }
         self.results.insert(job, (at, result.clone()));
@@ -395,26 +395,26 @@ impl Model {
     }
 
     /// Checked after all events of the revision: a job with a result has no open lease.
-    fn settled(&self, at: At, event: &Event) -> Verdict {
-        let What::Result(result) = &event.what else { return Ok(()) };
+    fn settled(&self, at: Position, event: &Event) -> Verdict {
+        let EventKind::Result(result) = &event.what else { return Ok(()) };
         let open = self.open_of_job.get(&result.job_id).and_then(|token| self.open.get(token));
         let Some(held) = open else { return Ok(()) };
         let what = format!("Job {} has a result while its lease {} is open", result.job_id, held.lease.token);
-        broken("lease_iff_running", what, vec![held.told(), at.fact(told(result))], RAN_TWICE)
+        broken("lease_iff_running", what, vec![held.to_fact(), at.fact(describe_result(result))], RAN_TWICE)
     }
 
-    fn job_fence(&mut self, at: At, job: u64, token: u64) -> Verdict {
+    fn job_fence(&mut self, at: Position, job: u64, token: u64) -> Verdict {
         let fence = self.job_fence.insert(job, (token, at));
         fence_grows(fence, at, token, &format!("job {job}"))
     }
 
-    fn gpu_fence(&mut self, at: At, gpu: &str, token: u64) -> Verdict {
+    fn gpu_fence(&mut self, at: Position, gpu: &str, token: u64) -> Verdict {
         let fence = self.gpu_fence.insert(gpu.to_owned(), (token, at));
         fence_grows(fence, at, token, &format!("GPU {gpu}"))
     }
 
     /// A lock is also written when only its waiters change.
-    fn lock(&mut self, at: At, name: &str, token: Option<u64>) -> Verdict {
+    fn lock(&mut self, at: Position, name: &str, token: Option<u64>) -> Verdict {
         let Some(token) = token else { return Ok(()) };
         let before = self.lock_token.insert(name.to_owned(), token);
         match before {
@@ -428,12 +428,12 @@ impl Model {
     }
 }
 
-fn told(result: &Outcome) -> String {
+fn describe_result(result: &Outcome) -> String {
     let token = result.token.map_or(String::new(), |token| format!(", token {token}"));
     format!("result {} of attempt {}{token}", result.outcome, result.attempt)
 }
 
-fn fence_grows(before: Option<(u64, At)>, at: At, token: u64, of: &str) -> Verdict {
+fn fence_grows(before: Option<(u64, Position)>, at: Position, token: u64, of: &str) -> Verdict {
     let Some((before, then)) = before.filter(|(before, _)| *before >= token) else { return Ok(()) };
     let what = format!("The fence of {of} went from {before} to {token}");
     let facts = vec![then.fact(format!("token {before}")), at.fact(format!("token {token}"))];

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 /// The version of the format that this reader knows.
 pub const FORMAT: u32 = 1;
 /// Largest line, in bytes; the largest value of the keyspace is a job of 256 KiB.
-pub const LINE_LIMIT: u64 = 16 << 20;
+pub const MAX_LINE_BYTES: u64 = 16 << 20;
 
 /// The first line of an exported history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +28,7 @@ pub struct Header {
 
 /// Why a file can't be read as a history. Lines and columns count from 1; columns are bytes.
 #[derive(Debug, thiserror::Error)]
-pub enum Unreadable {
+pub enum ParseError {
     #[error("line {line}: {source}")]
     Io { line: u64, source: io::Error },
     #[error("line {line}, column {column}: {what}")]
@@ -39,7 +39,7 @@ pub enum Unreadable {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Event {
     pub line: u64,
-    pub what: What,
+    pub what: EventKind,
 }
 
 /// All events of one revision, in order.
@@ -53,7 +53,7 @@ pub(crate) struct Revision {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum What {
+pub(crate) enum EventKind {
     Job(Job),
     Lease(Lease),
     LeaseClosed {
@@ -185,7 +185,7 @@ impl<R: BufRead> Lines<R> {
     }
 
     /// The header, if the first line is one.
-    pub fn header(&mut self) -> Result<Option<Header>, Unreadable> {
+    pub fn header(&mut self) -> Result<Option<Header>, ParseError> {
         if !self.read_line()? {
             return Ok(None);
         }
@@ -204,7 +204,7 @@ impl<R: BufRead> Lines<R> {
         }
     }
 
-    pub fn next_revision(&mut self) -> Result<Option<Revision>, Unreadable> {
+    pub fn next_revision(&mut self) -> Result<Option<Revision>, ParseError> {
         let (rev, event) = match self.waiting.take() {
             Some(waiting) => waiting,
             None if self.read_line()? => self.event()?,
@@ -224,18 +224,18 @@ impl<R: BufRead> Lines<R> {
     }
 
     /// Reads the next line that is not empty; `false` at the end.
-    fn read_line(&mut self) -> Result<bool, Unreadable> {
+    fn read_line(&mut self) -> Result<bool, ParseError> {
         loop {
             self.text.clear();
             self.line += 1;
             let line = self.line;
-            let read = (&mut self.input).take(LINE_LIMIT + 1).read_until(b'\n', &mut self.text);
-            let read = read.map_err(|source| Unreadable::Io { line, source })?;
+            let read = (&mut self.input).take(MAX_LINE_BYTES + 1).read_until(b'\n', &mut self.text);
+            let read = read.map_err(|source| ParseError::Io { line, source })?;
             if read == 0 {
                 return Ok(false);
             }
-            if self.text.len() as u64 > LINE_LIMIT {
-                return Err(self.wrong(LINE_LIMIT, format!("the line is longer than {LINE_LIMIT} bytes")));
+            if self.text.len() as u64 > MAX_LINE_BYTES {
+                return Err(self.wrong(MAX_LINE_BYTES, format!("the line is longer than {MAX_LINE_BYTES} bytes")));
             }
             if !self.text.trim_ascii().is_empty() {
                 return Ok(true);
@@ -243,16 +243,16 @@ impl<R: BufRead> Lines<R> {
         }
     }
 
-    fn wrong(&self, column: u64, what: String) -> Unreadable {
-        Unreadable::Text { line: self.line, column, what }
+    fn wrong(&self, column: u64, what: String) -> ParseError {
+        ParseError::Text { line: self.line, column, what }
     }
 
-    fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Unreadable> {
+    fn parse<'a, T: Deserialize<'a>>(&'a self) -> Result<T, ParseError> {
         serde_json::from_slice(self.text.trim_ascii_end())
             .map_err(|error| self.wrong(error.column().max(1) as u64, plain(&error)))
     }
 
-    fn event(&self) -> Result<(u64, Option<Event>), Unreadable> {
+    fn event(&self) -> Result<(u64, Option<Event>), ParseError> {
         let line: Line<'_> = self.parse()?;
         if line.mod_revision == 0 {
             return Err(self.wrong(1, "mod_revision is 0: revisions begin at 1".to_owned()));
@@ -262,7 +262,7 @@ impl<R: BufRead> Lines<R> {
     }
 
     /// The line's event; `None` for a key that the model doesn't need.
-    fn what(&self, line: &Line<'_>) -> Result<Option<What>, Unreadable> {
+    fn what(&self, line: &Line<'_>) -> Result<Option<EventKind>, ParseError> {
         let deleted = line.kind == Kind::Delete;
         let name = |folder: &str| line.key.strip_prefix(folder);
         let number = |text: &str| {
@@ -272,44 +272,44 @@ impl<R: BufRead> Lines<R> {
         if let Some(id) = name("/jobs/").filter(|_| !deleted) {
             let job: Job = self.value(line)?;
             self.same(line, job.job_id == number(id)?)?;
-            return Ok(Some(What::Job(job)));
+            return Ok(Some(EventKind::Job(job)));
         }
         if let Some(id) = name("/leases/") {
             let token = number(id)?;
             if deleted {
-                return Ok(Some(What::LeaseClosed { token }));
+                return Ok(Some(EventKind::LeaseClosed { token }));
             }
             let lease: Lease = self.value(line)?;
             self.same(line, lease.token == token)?;
-            return Ok(Some(What::Lease(lease)));
+            return Ok(Some(EventKind::Lease(lease)));
         }
         if let Some(id) = name("/results/").filter(|_| !deleted) {
             let result: Outcome = self.value(line)?;
             self.same(line, result.job_id == number(id)?)?;
-            return Ok(Some(What::Result(result)));
+            return Ok(Some(EventKind::Result(result)));
         }
         if let Some(id) = name("/fencing/job/").filter(|_| !deleted) {
             let fence: JobFence = self.value(line)?;
             self.same(line, fence.job_id == number(id)?)?;
-            return Ok(Some(What::JobFence { job: fence.job_id, token: fence.token }));
+            return Ok(Some(EventKind::JobFence { job: fence.job_id, token: fence.token }));
         }
         if let Some(id) = name("/fencing/gpu/").filter(|_| !deleted) {
             let fence: GpuFence = self.value(line)?;
             self.same(line, fence.gpu == id)?;
-            return Ok(Some(What::GpuFence { gpu: fence.gpu, token: fence.token }));
+            return Ok(Some(EventKind::GpuFence { gpu: fence.gpu, token: fence.token }));
         }
         if let Some(lock) = name("/locks/") {
             let token = match deleted {
                 true => None,
                 false => self.value::<Lock>(line)?.holder.map(|holder| holder.token),
             };
-            return Ok(Some(What::Lock { name: lock.to_owned(), token }));
+            return Ok(Some(EventKind::Lock { name: lock.to_owned(), token }));
         }
         Ok(None)
     }
 
     /// The line's value. Errors give the column in the line, not in the value.
-    fn value<'a, T: Deserialize<'a>>(&self, line: &Line<'a>) -> Result<T, Unreadable> {
+    fn value<'a, T: Deserialize<'a>>(&self, line: &Line<'a>) -> Result<T, ParseError> {
         let Some(raw) = line.value else {
             return Err(self.wrong(1, format!("{} has no value", line.key)));
         };
@@ -319,7 +319,7 @@ impl<R: BufRead> Lines<R> {
         })
     }
 
-    fn same(&self, line: &Line<'_>, same: bool) -> Result<(), Unreadable> {
+    fn same(&self, line: &Line<'_>, same: bool) -> Result<(), ParseError> {
         if same { Ok(()) } else { Err(self.wrong(1, format!("the value of {} names another one", line.key))) }
     }
 }

@@ -1,15 +1,15 @@
 //! Hand-made histories: a whole one that holds, one for each thing that must not be, and files that are no histories.
 
-use evidence::{Counterexample, Counts, Judgement, Unreadable, judge};
+use evidence::{Counterexample, Counts, Judgement, ParseError, judge};
 use serde_json::{Value, json};
 
 /// A history under construction: one revision after the other.
-struct Tale {
+struct HistoryBuilder {
     lines: Vec<String>,
     rev: u64,
 }
 
-impl Tale {
+impl HistoryBuilder {
     /// From the beginning of a cluster.
     fn new() -> Self {
         Self { lines: Vec::new(), rev: 0 }
@@ -110,7 +110,7 @@ const BOTH: &[(&str, &[&str])] = &[("n1", &["GPU-a"]), ("n2", &["GPU-b"])];
 
 #[test]
 fn a_history_that_holds_is_counted() {
-    let tale = Tale::new()
+    let tale = HistoryBuilder::new()
         .job(1, 1, 1)
         .job(2, 2, 1)
         .grant(1, 1, 1, ONE)
@@ -132,7 +132,7 @@ fn a_history_that_holds_is_counted() {
 #[test]
 fn two_results_of_a_job_are_told_with_their_tokens_and_revisions() {
     let twice =
-        Tale::new().job(1, 1, 1).grant(1, 7, 1, ONE).ended(1, 7, 1).revision(&[("/results/1", result(1, 7, 1))]);
+        HistoryBuilder::new().job(1, 1, 1).grant(1, 7, 1, ONE).ended(1, 7, 1).revision(&[("/results/1", result(1, 7, 1))]);
     let story = twice.broken();
     assert_eq!(story.invariant, "result_once");
     let told = story.to_string();
@@ -142,24 +142,24 @@ fn two_results_of_a_job_are_told_with_their_tokens_and_revisions() {
 
 #[test]
 fn a_result_of_an_older_attempt_and_a_start_behind_a_result_are_found() {
-    let stale = Tale::new().job(1, 1, 1).grant(1, 1, 1, ONE).closed(1).grant(1, 2, 2, OTHER).ended(1, 1, 1);
+    let stale = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).closed(1).grant(1, 2, 2, OTHER).ended(1, 1, 1);
     assert_eq!(stale.broken().invariant, "result_once");
-    let again = Tale::new().job(1, 1, 1).grant(1, 1, 1, ONE).ended(1, 1, 1).grant(1, 2, 2, ONE);
+    let again = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).ended(1, 1, 1).grant(1, 2, 2, ONE);
     assert!(again.broken().what.contains("was started again"));
 }
 
 #[test]
 fn a_gpu_in_two_leases_is_found_and_a_gang_that_lets_go_node_by_node_is_not() {
-    let shared = Tale::new().job(1, 1, 1).job(2, 1, 1).grant(1, 1, 1, ONE).grant(2, 2, 1, ONE);
+    let shared = HistoryBuilder::new().job(1, 1, 1).job(2, 1, 1).grant(1, 1, 1, ONE).grant(2, 2, 1, ONE);
     let story = shared.broken();
     assert_eq!((story.invariant, story.facts.len()), ("gpu_in_one_lease", 2));
     assert!(story.what.contains("lease 1 of job 1 and in lease 2 of job 2"), "{}", story.what);
-    let gang = Tale::new().job(1, 2, 1).job(2, 1, 1).grant(1, 1, 1, BOTH).grant(2, 2, 1, ONE).ended(1, 1, 1);
+    let gang = HistoryBuilder::new().job(1, 2, 1).job(2, 1, 1).grant(1, 1, 1, BOTH).grant(2, 2, 1, ONE).ended(1, 1, 1);
     assert_eq!(gang.holds().handed_on, 1);
-    let twice = Tale::new().job(1, 1, 2).grant(1, 1, 1, &[("n1", &["GPU-a", "GPU-a"])]);
+    let twice = HistoryBuilder::new().job(1, 1, 2).grant(1, 1, 1, &[("n1", &["GPU-a", "GPU-a"])]);
     assert_eq!(twice.broken().invariant, "gpu_in_one_lease");
     // The second lease holds the GPU still when the first closes.
-    let third = Tale::new()
+    let third = HistoryBuilder::new()
         .job(1, 2, 1)
         .job(2, 1, 1)
         .job(3, 1, 1)
@@ -172,53 +172,53 @@ fn a_gpu_in_two_leases_is_found_and_a_gang_that_lets_go_node_by_node_is_not() {
 
 #[test]
 fn tokens_that_do_not_grow_are_found() {
-    let back = Tale::new().job(1, 1, 1).job(2, 1, 1).grant(1, 5, 1, ONE).grant(2, 4, 1, OTHER);
+    let back = HistoryBuilder::new().job(1, 1, 1).job(2, 1, 1).grant(1, 5, 1, ONE).grant(2, 4, 1, OTHER);
     assert_eq!(back.broken().invariant, "token_grows");
-    let lock = Tale::new().job(1, 1, 1).lock(5).grant(1, 5, 1, ONE);
+    let lock = HistoryBuilder::new().job(1, 1, 1).lock(5).grant(1, 5, 1, ONE);
     assert_eq!(lock.broken().invariant, "token_grows");
-    let job = Tale::new().job(1, 1, 1).grant(1, 5, 1, ONE).closed(5).grant(1, 5, 2, OTHER);
+    let job = HistoryBuilder::new().job(1, 1, 1).grant(1, 5, 1, ONE).closed(5).grant(1, 5, 2, OTHER);
     assert_eq!(job.broken().invariant, "token_grows");
-    let ungranted = Tale::new().job(1, 1, 1).shown(1, 1, 1, ONE);
+    let ungranted = HistoryBuilder::new().job(1, 1, 1).shown(1, 1, 1, ONE);
     assert!(ungranted.broken().what.contains("without ever having been granted"));
-    let closed = Tale::new().job(1, 1, 1).grant(1, 1, 1, ONE).closed(1).shown(1, 1, 1, ONE);
+    let closed = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).closed(1).shown(1, 1, 1, ONE);
     assert!(closed.broken().what.contains("was closed, and is there again"));
 }
 
 #[test]
 fn attempts_that_do_not_grow_by_one_are_found() {
-    let same = Tale::new().job(1, 1, 1).grant(1, 1, 1, ONE).closed(1).grant(1, 2, 1, ONE);
+    let same = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).closed(1).grant(1, 2, 1, ONE);
     assert_eq!(same.broken().invariant, "retries_bounded");
-    let skipped = Tale::new().job(1, 1, 1).grant(1, 1, 2, ONE);
+    let skipped = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 2, ONE);
     assert_eq!(skipped.broken().invariant, "retries_bounded");
 }
 
 #[test]
 fn two_attempts_at_once_and_a_result_beside_an_open_lease_are_found() {
-    let two = Tale::new().job(1, 1, 1).grant(1, 1, 1, ONE).grant(1, 2, 2, OTHER);
+    let two = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).grant(1, 2, 2, OTHER);
     assert_eq!(two.broken().invariant, "lease_iff_running");
-    let open = Tale::new().job(1, 1, 1).grant(1, 1, 1, ONE).revision(&[("/results/1", result(1, 1, 1))]);
+    let open = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).revision(&[("/results/1", result(1, 1, 1))]);
     assert_eq!(open.broken().invariant, "lease_iff_running");
 }
 
 #[test]
 fn a_torn_gang_is_found() {
-    let half = Tale::new().job(1, 2, 1).grant(1, 1, 1, ONE);
+    let half = HistoryBuilder::new().job(1, 2, 1).grant(1, 1, 1, ONE);
     assert_eq!(half.broken().invariant, "gang_whole");
-    let fewer_gpus = Tale::new().job(1, 1, 2).grant(1, 1, 1, ONE);
+    let fewer_gpus = HistoryBuilder::new().job(1, 1, 2).grant(1, 1, 1, ONE);
     assert_eq!(fewer_gpus.broken().invariant, "gang_whole");
-    let one_node = Tale::new().job(1, 2, 1).grant(1, 1, 1, &[("n1", &["GPU-a"]), ("n1", &["GPU-b"])]);
+    let one_node = HistoryBuilder::new().job(1, 2, 1).grant(1, 1, 1, &[("n1", &["GPU-a"]), ("n1", &["GPU-b"])]);
     assert_eq!(one_node.broken().invariant, "gang_whole");
     // Open on how many nodes, but not how many GPUs each has.
-    Tale::new().job(1, 0, 2).grant(1, 1, 1, BOTH).ended(1, 1, 1).holds();
-    let open = Tale::new().job(1, 0, 3).grant(1, 1, 1, BOTH);
+    HistoryBuilder::new().job(1, 0, 2).grant(1, 1, 1, BOTH).ended(1, 1, 1).holds();
+    let open = HistoryBuilder::new().job(1, 0, 3).grant(1, 1, 1, BOTH);
     assert_eq!(open.broken().invariant, "gang_whole");
-    let moved = Tale::new().job(1, 1, 1).grant(1, 1, 1, ONE).shown(1, 1, 1, OTHER);
+    let moved = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).shown(1, 1, 1, OTHER);
     assert_eq!(moved.broken().invariant, "gang_whole");
 }
 
 #[test]
 fn a_hole_and_a_missing_end_are_no_evidence() {
-    let mut tale = Tale::new().job(1, 1, 1).grant(1, 1, 1, ONE).ended(1, 1, 1);
+    let mut tale = HistoryBuilder::new().job(1, 1, 1).grant(1, 1, 1, ONE).ended(1, 1, 1);
     let whole = tale.lines.clone();
     tale.lines.drain(2..5);
     assert_eq!(tale.broken().invariant, "history_whole");
@@ -232,13 +232,13 @@ fn a_hole_and_a_missing_end_are_no_evidence() {
 
 #[test]
 fn a_part_of_a_history_is_judged_by_what_it_shows() {
-    let part = Tale::at(50).shown(1, 7, 3, ONE).closed(7).grant(1, 9, 4, OTHER).ended(1, 9, 4);
+    let part = HistoryBuilder::at(50).shown(1, 7, 3, ONE).closed(7).grant(1, 9, 4, OTHER).ended(1, 9, 4);
     let Judgement::Holds(counts) = judge(part.text(50).as_bytes()).expect("readable") else { panic!("it holds") };
     assert_eq!((counts.grants, counts.leases_before, counts.from_the_beginning), (1, 1, false));
     // Without a header, as a watch prints it.
     let bare: String = part.lines.iter().map(|line| format!("{line}\n")).collect();
     assert!(matches!(judge(bare.as_bytes()), Ok(Judgement::Holds(_))));
-    let shared = Tale::at(50).shown(1, 7, 3, ONE).grant(2, 9, 1, ONE);
+    let shared = HistoryBuilder::at(50).shown(1, 7, 3, ONE).grant(2, 9, 1, ONE);
     assert!(matches!(judge(shared.text(50).as_bytes()), Ok(Judgement::Broken(_))));
 }
 
@@ -251,7 +251,7 @@ fn an_empty_file_shows_nothing_and_breaks_nothing() {
 fn what_is_no_history_is_refused_with_line_and_column() {
     let good = r#"{"key":"/state/1","type":"PUT","value":{},"mod_revision":1}"#;
     let refused = |text: &[u8]| match judge(text) {
-        Err(Unreadable::Text { line, column, what }) => (line, column, what),
+        Err(ParseError::Text { line, column, what }) => (line, column, what),
         other => panic!("{other:?}"),
     };
     let at = |text: &str| {

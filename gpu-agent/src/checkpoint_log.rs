@@ -44,7 +44,7 @@ enum Line {
 pub struct CheckpointLog(PathBuf);
 
 impl CheckpointLog {
-    pub fn of(attempt_dir: &Path) -> Self {
+    pub fn in_dir(attempt_dir: &Path) -> Self {
         Self(attempt_dir.join("checkpoints"))
     }
 
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn the_newest_checkpoint_survives_torn_lines_and_late_responses() {
         let dir = tempfile::tempdir().unwrap();
-        let log = CheckpointLog::of(dir.path());
+        let log = CheckpointLog::in_dir(dir.path());
         let (old, new) = (Checkpoint::new("old".into(), 1), Checkpoint::new("\"".repeat(1_024), 2));
         assert!(log.record(&old).is_err(), "only the agent creates the file");
         log.create(dir.path()).unwrap();

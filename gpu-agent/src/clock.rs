@@ -23,25 +23,25 @@ fn counts_time_awake() -> bool {
 }
 
 /// The clock for timers that end at a time of [`boot_ms`].
-pub fn of_timers() -> TimerfdClockId {
+pub fn timer_clock() -> TimerfdClockId {
     if counts_time_awake() { TimerfdClockId::Monotonic } else { TimerfdClockId::Boottime }
 }
 
 /// The same for sleeps and POSIX timers.
-pub fn of_sleeps() -> ClockId {
+pub fn sleep_clock() -> ClockId {
     if counts_time_awake() { ClockId::Monotonic } else { ClockId::Boottime }
 }
 
 /// How far the clocks of this process are ahead of the machine's own, in ms.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Ahead {
+struct ClockOffsets {
     monotonic: i64,
     boottime: i64,
 }
 
-impl Ahead {
+impl ClockOffsets {
     fn of_process() -> Self {
-        static AHEAD: OnceLock<Ahead> = OnceLock::new();
+        static AHEAD: OnceLock<ClockOffsets> = OnceLock::new();
         // Kernels without time namespaces have no such file.
         *AHEAD.get_or_init(|| Self::parse(&std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default()))
     }
@@ -58,13 +58,13 @@ impl Ahead {
 }
 
 /// How far CLOCK_BOOTTIME is ahead in this process, in ms: /proc shows the starts of processes by it.
-pub fn ahead_ms() -> i64 {
-    Ahead::of_process().boottime
+pub fn boot_offset_ms() -> i64 {
+    ClockOffsets::of_process().boottime
 }
 
 /// A time of [`boot_ms`] as a timer of this process takes it.
 pub fn timespec(at: u64) -> Timespec {
-    let Ahead { monotonic, boottime } = Ahead::of_process();
+    let ClockOffsets { monotonic, boottime } = ClockOffsets::of_process();
     let ahead = if counts_time_awake() { monotonic } else { boottime };
     // Zero would turn a timer off.
     let at = at.saturating_sub(leap::ms()).saturating_add_signed(ahead).max(1);
@@ -73,7 +73,7 @@ pub fn timespec(at: u64) -> Timespec {
 
 /// Milliseconds since boot, suspended time included unless [`count_time_awake`] was called.
 pub fn boot_ms() -> u64 {
-    let ahead = Ahead::of_process();
+    let ahead = ClockOffsets::of_process();
     let ms = |clock| {
         let now = clock_gettime(clock);
         let ahead = if clock == ClockId::Monotonic { ahead.monotonic } else { ahead.boottime };
@@ -82,7 +82,7 @@ pub fn boot_ms() -> u64 {
     if counts_time_awake() {
         return ms(ClockId::Monotonic);
     }
-    of_deadlines(|| ms(ClockId::Boottime) + leap::ms(), || ms(ClockId::Monotonic))
+    deadline_clock(|| ms(ClockId::Boottime) + leap::ms(), || ms(ClockId::Monotonic))
 }
 
 /// For tests of a suspended machine: the file that this variable names holds the milliseconds by which CLOCK_BOOTTIME
@@ -131,7 +131,7 @@ pub mod leap {
 }
 
 /// Picks the clock that deadlines are counted by. It must include suspended time, or a lease outlives its end.
-pub fn of_deadlines<T>(boot: impl FnOnce() -> T, monotonic: impl FnOnce() -> T) -> T {
+pub fn deadline_clock<T>(boot: impl FnOnce() -> T, monotonic: impl FnOnce() -> T) -> T {
     if planted(Bug::MonotonicClock) { monotonic() } else { boot() }
 }
 
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn a_time_namespace_tells_how_far_it_is_ahead() {
         let offsets = "monotonic           0         0\nboottime       -20000 500000000\n";
-        assert_eq!(Ahead::parse(offsets), Ahead { monotonic: 0, boottime: -19_999_500 });
-        assert_eq!(Ahead::parse(""), Ahead::default());
+        assert_eq!(ClockOffsets::parse(offsets), ClockOffsets { monotonic: 0, boottime: -19_999_500 });
+        assert_eq!(ClockOffsets::parse(""), ClockOffsets::default());
     }
 }

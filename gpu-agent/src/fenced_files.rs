@@ -22,9 +22,9 @@ use rustix::fs::{AtFlags, CWD, FlockOperation, RenameFlags, StatxAttributes, Sta
 use rustix::fs::{UTIME_NOW, flock, futimens, renameat_with, statx};
 
 /// Bytes of a record's line. It divides every disk's block size, so no line spans two blocks.
-const LINE: usize = 32;
+const LINE_BYTES: usize = 32;
 /// Wait between two attempts to take a lock that another process holds.
-const LOCK_POLL: Duration = Duration::from_millis(20);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -56,7 +56,7 @@ pub struct Target {
 
 /// The target's lock, held under the newest token. The lock ends when the last copy of its descriptor is closed.
 #[derive(Debug)]
-pub struct Held {
+pub struct TargetLock {
     target: Target,
     token: u64,
     record: File,
@@ -109,7 +109,7 @@ impl Target {
 
     /// Takes the lock, waiting at most `wait` (`None` = without limit), and records the token on disk as the newest.
     /// Every older token is refused from then on.
-    pub fn admit(&self, token: u64, wait: Option<Duration>) -> Result<Held, Error> {
+    pub fn admit(&self, token: u64, wait: Option<Duration>) -> Result<TargetLock, Error> {
         if self.across.is_some() {
             self.check(token)?;
             match self.admit_in(self.record_beside(), token, wait) {
@@ -118,7 +118,7 @@ impl Target {
                 Err(error) => return Err(error),
             }
         }
-        Ok(Held { target: self.clone(), token, record: self.admit_in(self.record_path(), token, wait)? })
+        Ok(TargetLock { target: self.clone(), token, record: self.admit_in(self.record_path(), token, wait)? })
     }
 
     /// Returns the record, locked.
@@ -170,7 +170,7 @@ impl Target {
     }
 }
 
-impl Held {
+impl TargetLock {
     /// Puts `new` (a file or directory on the target's file system) in the target's place, synced and whole: readers
     /// see either the old content or the new. Also removes what older attempts left in staging.
     pub fn publish(&self, new: &Path) -> Result<(), Error> {
@@ -207,7 +207,7 @@ impl Held {
     }
 }
 
-impl AsFd for Held {
+impl AsFd for TargetLock {
     /// The lock's descriptor: a command that inherits it keeps the lock for as long as one of its processes lives.
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.record.as_fd()
@@ -259,7 +259,7 @@ fn lock(record: &File, path: &Path, wait: Option<Duration>) -> Result<(), Error>
     loop {
         match flock(record, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(()),
-            Err(rustix::io::Errno::WOULDBLOCK) if began.elapsed() < wait => std::thread::sleep(LOCK_POLL),
+            Err(rustix::io::Errno::WOULDBLOCK) if began.elapsed() < wait => std::thread::sleep(LOCK_POLL_INTERVAL),
             Err(rustix::io::Errno::WOULDBLOCK) => return Err(Error::Locked { record: path.to_owned(), waited: wait }),
             Err(errno) => return Err(at(path)(errno.into())),
         }
@@ -277,12 +277,12 @@ fn read(record: &mut File, path: &Path) -> Result<(Option<u64>, usize), Error> {
     let mut bytes = Vec::new();
     record.seek(SeekFrom::Start(0)).and_then(|_| record.read_to_end(&mut bytes)).map_err(at(path))?;
     let mut highest = None;
-    let whole = bytes.chunks_exact(LINE);
+    let whole = bytes.chunks_exact(LINE_BYTES);
     let good = bytes.len() - whole.remainder().len();
     for (number, text) in whole.enumerate() {
         let token = std::str::from_utf8(text).ok().and_then(|text| text.get(..20)?.parse::<u64>().ok());
         let token = token.filter(|token| line(*token).as_bytes() == text);
-        let damaged = || Error::Damaged { record: path.to_owned(), offset: number * LINE };
+        let damaged = || Error::Damaged { record: path.to_owned(), offset: number * LINE_BYTES };
         highest = highest.max(Some(token.ok_or_else(damaged)?));
     }
     Ok((highest, good))
@@ -376,14 +376,14 @@ mod tests {
         drop(target.admit(5, SOON).unwrap());
         let path = target.record_path();
         let mut bytes = fs::read(&path).unwrap();
-        assert_eq!(bytes.len(), LINE);
+        assert_eq!(bytes.len(), LINE_BYTES);
         bytes.extend(&line(7).as_bytes()[..31]);
         fs::write(&path, &bytes).unwrap();
         assert_eq!(target.highest().unwrap(), Some(5));
         drop(target.admit(6, SOON).unwrap());
-        assert_eq!(fs::read(&path).unwrap().len(), 2 * LINE);
+        assert_eq!(fs::read(&path).unwrap().len(), 2 * LINE_BYTES);
         bytes[3] ^= 1;
-        fs::write(&path, &bytes[..LINE]).unwrap();
+        fs::write(&path, &bytes[..LINE_BYTES]).unwrap();
         assert!(matches!(target.admit(9, SOON), Err(Error::Damaged { offset: 0, .. })));
     }
 

@@ -17,4 +17,4 @@ pub mod shim;
 mod testing;
 pub mod user_rights;
 
-pub use agent::{Error, Left, Options, run};
+pub use agent::{Error, ExitReason, Options, run};

@@ -47,10 +47,10 @@ impl Credentials {
 ///
 /// Nothing changes if `user` is `None` or root, or if the caller is not root. `work` must not start a thread or a
 /// process, nor rely on access(2), which checks the real IDs.
-pub fn with_rights_of<T>(user: Option<impl Into<Credentials>>, work: impl FnOnce() -> T) -> io::Result<T> {
+pub fn as_user<T>(user: Option<impl Into<Credentials>>, work: impl FnOnce() -> T) -> io::Result<T> {
     let user: Option<Credentials> = user.map(Into::into);
     let Some(user) = user.filter(|user| user.uid != 0 && geteuid().is_root()) else { return Ok(work()) };
-    let saved = Saved { credentials: Credentials::current()?, capabilities: capabilities(None)? };
+    let saved = RestoreGuard { credentials: Credentials::current()?, capabilities: capabilities(None)? };
     user.set_groups()?;
     set_thread_res_uid(None, Uid::from_raw(user.uid), None)?;
     // With SECBIT_NO_SETUID_FIXUP the change of uid has not cleared them.
@@ -59,12 +59,12 @@ pub fn with_rights_of<T>(user: Option<impl Into<Credentials>>, work: impl FnOnce
 }
 
 /// Restores root's rights when dropped, also after an error or a panic.
-struct Saved {
+struct RestoreGuard {
     credentials: Credentials,
     capabilities: CapabilitySets,
 }
 
-impl Saved {
+impl RestoreGuard {
     fn restore(&self) -> io::Result<()> {
         set_thread_res_uid(None, Uid::ROOT, None)?;
         set_capabilities(None, self.capabilities)?;
@@ -76,7 +76,7 @@ impl Saved {
     }
 }
 
-impl Drop for Saved {
+impl Drop for RestoreGuard {
     fn drop(&mut self) {
         if let Err(error) = self.restore() {
             // A pooled thread would serve later requests as this user.
@@ -98,10 +98,10 @@ mod tests {
         let state = || (Credentials::current().unwrap(), capabilities(None).unwrap().effective);
         let before = state();
         let user = Credentials { uid: 54_321, gid: 54_322, groups: vec![54_323] };
-        let inside = with_rights_of(Some(user.clone()), || (state(), rustix::process::getuid())).unwrap();
+        let inside = as_user(Some(user.clone()), || (state(), rustix::process::getuid())).unwrap();
         assert_eq!(inside, ((user.clone(), CapabilitySet::empty()), Uid::ROOT));
         assert_eq!(state(), before);
-        assert!(std::panic::catch_unwind(|| with_rights_of::<()>(Some(user), || panic!("expected"))).is_err());
+        assert!(std::panic::catch_unwind(|| as_user::<()>(Some(user), || panic!("expected"))).is_err());
         assert_eq!(state(), before);
     }
 }

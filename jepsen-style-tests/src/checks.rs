@@ -46,7 +46,7 @@ pub async fn replicas_equal(cluster: &Cluster, digests: &mut Digests) -> Result<
     let mut first: Option<(usize, Keys)> = None;
     cluster.try_settle().await?;
     for at in cluster.running_replicas() {
-        digests.see(cluster, at).await?;
+        digests.observe(cluster, at).await?;
         let found = keys(&cluster.client_at(at), "/", false, v1::ReadMode::Stale).await?;
         let Some((other, known)) = &first else {
             first = Some((at, found));
@@ -84,7 +84,7 @@ pub struct Digests {
 
 impl Digests {
     /// Notes what a replica publishes; an error if it differs from what was published at that index before.
-    pub async fn see(&mut self, cluster: &Cluster, at: usize) -> Result<(), String> {
+    pub async fn observe(&mut self, cluster: &Cluster, at: usize) -> Result<(), String> {
         let status = cluster.status(at).await.map_err(|error| format!("replica {at} does not answer: {error}"))?;
         if status.digest.is_empty() {
             return Ok(());

@@ -14,20 +14,20 @@ use tempfile::TempDir;
 use crate::disk::Disk;
 use crate::ledger::FenceLeft;
 use crate::network::Network;
-use crate::process::{self, Place, Process};
+use crate::process::{self, ProcessContext, Process};
 
 mod agents;
 mod copies;
 mod keys;
 
 /// How long anything may take to become true on a busy machine.
-pub const SOON: Duration = Duration::from_secs(40);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long the whole state may take to another replica, over a slow link too.
-const WHOLE_STATE: Duration = Duration::from_secs(120);
+const SNAPSHOT_TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 /// Between two looks at something that must become true.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Clusters that run at once in one test program: more would starve each other.
-const AT_ONCE: usize = 2;
+const MAX_CONCURRENT_CLUSTERS: usize = 2;
 
 /// What kind of cluster.
 #[derive(Clone, Debug)]
@@ -46,7 +46,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    pub fn of(replicas: usize) -> Self {
+    pub fn with_replicas(replicas: usize) -> Self {
         Self { replicas, flags: Vec::new(), env: Vec::new(), disk_mib: None, network: None, secure: false }
     }
 }
@@ -74,7 +74,7 @@ pub struct Cluster {
 impl Cluster {
     /// Starts `replicas` replicas that form one group, all voters when it returns.
     pub async fn start(replicas: usize) -> Self {
-        Self::with(Setup::of(replicas)).await.unwrap_or_else(|error| panic!("{error}"))
+        Self::with(Setup::with_replicas(replicas)).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
     pub async fn with(setup: Setup) -> Result<Self, String> {
@@ -107,7 +107,7 @@ impl Cluster {
     }
 
     async fn until_voters(&self, voters: usize) -> Result<(), String> {
-        self.try_until(&format!("{voters} replicas are voters"), SOON, async |cluster| {
+        self.try_until(&format!("{voters} replicas are voters"), WAIT_TIMEOUT, async |cluster| {
             let members = cluster.members().await.unwrap_or_default();
             members.iter().filter(|member| member.voter).count() == voters
         })
@@ -139,7 +139,7 @@ impl Cluster {
     /// What a replica wrote for clients and agents when it became a member.
     async fn env_of(&self, at: usize) -> Result<BTreeMap<String, String>, String> {
         let env = self.replica_dir(at).join("env");
-        self.try_until("its env file is there", SOON, async |_| env.is_file())
+        self.try_until("its env file is there", WAIT_TIMEOUT, async |_| env.is_file())
             .await
             .map_err(|error| format!("replica {at} did not start: {error}\n{}", self.replica_log(at)))?;
         Ok(read_env(&env))
@@ -148,7 +148,7 @@ impl Cluster {
     /// Takes a replica out of the group, alive or dead: started again with its old directory, it is no member.
     pub async fn remove_replica(&self, at: usize) -> Result<(), String> {
         let member = self.known_member(at).await?;
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         // Refused while the leader has not heard the others for a moment: asked again, as an operator would.
         loop {
             let out = v1::ReplicaRequest { replica_id: member.replica_id };
@@ -157,10 +157,10 @@ impl Cluster {
                 Err(error) if Instant::now() >= deadline => {
                     return Err(format!("replica {at} can't be removed: {error}"));
                 }
-                Err(_) => tokio::time::sleep(10 * LOOK).await,
+                Err(_) => tokio::time::sleep(10 * POLL_INTERVAL).await,
             }
         }
-        let gone = self.try_until("the removed replica is no member", SOON, async |cluster| {
+        let gone = self.try_until("the removed replica is no member", WAIT_TIMEOUT, async |cluster| {
             let members = cluster.members().await;
             members.is_some_and(|all| all.iter().all(|one| one.replica_id != member.replica_id))
         });
@@ -182,7 +182,7 @@ impl Cluster {
         let flags = ["--listen", &api, "--peer-listen", &peer, "--join", &others, "--join-token", &token];
         self.start_replica(at, &flags, &[]);
         self.env_of(at).await?;
-        let votes = self.try_until("the new replica is a voter", WHOLE_STATE, async |cluster| {
+        let votes = self.try_until("the new replica is a voter", SNAPSHOT_TRANSFER_TIMEOUT, async |cluster| {
             cluster.member(at).await.is_some_and(|member| member.voter)
         });
         votes
@@ -209,15 +209,15 @@ impl Cluster {
 
     /// The same of a replica that is a member. Waits for a leader first, which alone can tell.
     pub async fn known_member(&self, at: usize) -> Result<v1::Member, String> {
-        self.try_until("there is a leader", SOON, async |cluster| cluster.members().await.is_some()).await?;
+        self.try_until("there is a leader", WAIT_TIMEOUT, async |cluster| cluster.members().await.is_some()).await?;
         self.member(at).await.ok_or_else(|| format!("no member is at {}", self.addresses[at]))
     }
 
     /// Lets this replica lead, which it does when it returns.
-    pub async fn let_lead(&mut self, at: usize) -> Result<(), String> {
-        let deadline = Instant::now() + SOON;
+    pub async fn transfer_leadership(&mut self, at: usize) -> Result<(), String> {
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
-            if self.find_leader(0, SOON).await?.0 == at {
+            if self.find_leader(0, WAIT_TIMEOUT).await?.0 == at {
                 return Ok(());
             }
             if Instant::now() >= deadline {
@@ -230,7 +230,7 @@ impl Cluster {
             if let Some(member) = self.member(at).await {
                 let _ = self.client().transfer_leader(v1::ReplicaRequest { replica_id: member.replica_id }).await;
             }
-            tokio::time::sleep(10 * LOOK).await;
+            tokio::time::sleep(10 * POLL_INTERVAL).await;
         }
     }
 
@@ -254,7 +254,7 @@ impl Cluster {
         let is_agent = !(0..self.setup.replicas).any(|at| name == format!("r{at}"));
         let hidden = if is_agent { others.chain(&self.disks).map(Disk::mounted_at).collect() } else { Vec::new() };
         let ca = [("ARES_CA".to_owned(), self.ca.clone())];
-        Process::start(&Place { network, hidden }, &args, &[&self.setup.env, &ca[..], env].concat(), &self.log(name))
+        Process::start(&ProcessContext { network, hidden }, &args, &[&self.setup.env, &ca[..], env].concat(), &self.log(name))
     }
 
     fn host(&self, name: &str) -> Ipv4Addr {
@@ -318,7 +318,7 @@ impl Cluster {
     /// Runs a command of the command line against all replicas: exit code, and both outputs as text.
     pub fn ares(&self, args: &[&str]) -> (i32, String, String) {
         let servers = self.addresses.join(",");
-        let output = process::run(&[args, &["-s", &servers]].concat(), SOON);
+        let output = process::run(&[args, &["-s", &servers]].concat(), WAIT_TIMEOUT);
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code().unwrap_or(-1), text(&output.stdout), text(&output.stderr))
     }
@@ -346,7 +346,7 @@ impl Cluster {
     }
 
     pub async fn wait_for_leader(&mut self) -> (usize, u64) {
-        self.find_leader(0, SOON).await.unwrap_or_else(|error| panic!("{error}"))
+        self.find_leader(0, WAIT_TIMEOUT).await.unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Waits for a leader of a higher term than `above`; an error also when a replica ends by itself meanwhile.
@@ -367,7 +367,7 @@ impl Cluster {
                 let logs = logs.collect::<Vec<_>>().join("\n");
                 return Err(format!("no leader of a term above {above} within {within:?}; the logs end with\n{logs}"));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -379,12 +379,12 @@ impl Cluster {
 
     /// Sends SIGTERM, after which the replica hands leadership over and drains; its exit code.
     pub fn stop_replica(&mut self, at: usize) -> Result<i32, String> {
-        self.replicas.remove(&at).expect("it runs").terminate(SOON)
+        self.replicas.remove(&at).expect("it runs").terminate(WAIT_TIMEOUT)
     }
 
     /// Waits until a replica ends by itself: its exit code.
     pub fn replica_ended(&mut self, at: usize) -> Result<i32, String> {
-        self.replicas.remove(&at).expect("it runs").ended(SOON)
+        self.replicas.remove(&at).expect("it runs").ended(WAIT_TIMEOUT)
     }
 
     /// Starts a replica again in its directory.
@@ -422,7 +422,7 @@ impl Cluster {
                     tail(&self.replica_log(at))
                 ));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -431,7 +431,7 @@ impl Cluster {
     pub fn restart_and_end(&mut self, at: usize) -> Result<(i32, String), String> {
         let before = self.replica_log(at).len();
         self.start_replica(at, &[], &[]);
-        let code = self.replicas.remove(&at).expect("it was started").ended(SOON)?;
+        let code = self.replicas.remove(&at).expect("it was started").ended(WAIT_TIMEOUT)?;
         Ok((code, self.replica_log(at)[before..].to_owned()))
     }
 
@@ -481,12 +481,12 @@ impl Cluster {
                 return job;
             }
             assert!(Instant::now() < deadline, "job {id} is not {what} within {within:?}: {job:#?}");
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     pub async fn job_running(&self, id: u64) -> v1::Job {
-        self.job_until(id, "running", SOON, |job| job.state == "RUNNING").await
+        self.job_until(id, "running", WAIT_TIMEOUT, |job| job.state == "RUNNING").await
     }
 
     pub async fn job_ended(&self, id: u64, within: Duration) -> v1::Job {
@@ -500,7 +500,7 @@ impl Cluster {
     where
         F: AsyncFn(&Self) -> bool,
     {
-        self.try_until(what, SOON, holds).await.unwrap_or_else(|error| panic!("{error}"));
+        self.try_until(what, WAIT_TIMEOUT, holds).await.unwrap_or_else(|error| panic!("{error}"));
     }
 
     pub async fn try_until<F>(&self, what: &str, within: Duration, holds: F) -> Result<(), String>
@@ -512,14 +512,14 @@ impl Cluster {
             if Instant::now() >= deadline {
                 return Err(format!("not within {within:?}: {what}"));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
     /// Waits until all running replicas have applied the same index, and nothing moves any more.
     pub async fn try_settle(&self) -> Result<(), String> {
-        let deadline = Instant::now() + SOON;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut before = Vec::new();
         loop {
             let mut indexes = Vec::new();
@@ -531,10 +531,10 @@ impl Cluster {
                 return Ok(());
             }
             if Instant::now() >= deadline {
-                return Err(format!("the replicas do not meet within {SOON:?}: they applied up to {indexes:?}"));
+                return Err(format!("the replicas do not meet within {WAIT_TIMEOUT:?}: they applied up to {indexes:?}"));
             }
             before = indexes;
-            tokio::time::sleep(10 * LOOK).await;
+            tokio::time::sleep(10 * POLL_INTERVAL).await;
         }
     }
 }
@@ -562,7 +562,7 @@ pub fn shell_job(script: &str) -> v1::JobSpec {
 
 /// Runs a future to its end on a runtime of its own: the body of a test. Waits for its turn.
 pub fn block_on<F: Future>(future: F) -> F::Output {
-    let _turn = Turn::take();
+    let _turn = ClusterPermit::take();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.expect("a runtime").block_on(future)
 }
@@ -570,18 +570,18 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
 
-/// One of [`AT_ONCE`] places; given back also when the test fails.
-struct Turn;
+/// One of [`MAX_CONCURRENT_CLUSTERS`] places; given back also when the test fails.
+struct ClusterPermit;
 
-impl Turn {
+impl ClusterPermit {
     fn take() -> Self {
         let running = RUNNING.lock().expect("no thread panics with it");
-        *ENDED.wait_while(running, |running| *running >= AT_ONCE).expect("no thread panics with it") += 1;
+        *ENDED.wait_while(running, |running| *running >= MAX_CONCURRENT_CLUSTERS).expect("no thread panics with it") += 1;
         Self
     }
 }
 
-impl Drop for Turn {
+impl Drop for ClusterPermit {
     fn drop(&mut self) {
         *RUNNING.lock().expect("no thread panics with it") -= 1;
         ENDED.notify_one();

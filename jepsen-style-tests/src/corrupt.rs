@@ -9,9 +9,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::checks::{self, Digests};
-use crate::cluster::{Cluster, SOON, Setup};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, Setup};
 use crate::damage::{Damage, Outcome};
-use crate::faults::damage_and_mend;
+use crate::faults::damage_and_repair;
 use crate::load::{Ack, Load};
 use crate::verdict::Verdict;
 
@@ -22,9 +22,9 @@ const ACKS_BETWEEN: usize = 60;
 /// So few that there are two snapshots, and the log before them is gone, after some times.
 const SNAPSHOT_ENTRIES: &str = "120";
 /// Submissions of each time that are sent again.
-const SENT_AGAIN: usize = 10;
+const RESENT_SUBMISSIONS: usize = 10;
 /// Damages without effect that are allowed for each with one: bits of an image may mean nothing.
-const PATIENCE: usize = 3;
+const MAX_INEFFECTIVE_RATIO: usize = 3;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -42,11 +42,11 @@ pub async fn run(plan: &Plan) -> Verdict {
     let (mut acks, mut digests, mut token, mut took) = (Vec::new(), Digests::default(), 0, 0);
     let flags = ["--snapshot-entries", SNAPSHOT_ENTRIES].map(str::to_owned).to_vec();
     let env = plan.planted.iter().map(|bug| ("ARES_PLANTED".to_owned(), bug.clone())).collect();
-    match Cluster::with(Setup { env, flags, ..Setup::of(REPLICAS) }).await {
+    match Cluster::with(Setup { env, flags, ..Setup::with_replicas(REPLICAS) }).await {
         Err(error) => verdict.empty.push(format!("the cluster did not start: {error}")),
         Ok(mut cluster) => {
             let mut rng = StdRng::seed_from_u64(plan.seed);
-            for nth in 0..plan.times * PATIENCE {
+            for nth in 0..plan.times * MAX_INEFFECTIVE_RATIO {
                 if took == plan.times || !verdict.is_valid() {
                     break;
                 }
@@ -97,17 +97,17 @@ async fn one_time(
 ) -> Result<Option<Outcome>, String> {
     let load = Load::start(&cluster.client(), CLIENTS);
     load.more(ACKS_BETWEEN, Duration::from_secs(60)).await?;
-    let mended = damage_and_mend(cluster, rng.random_range(0..REPLICAS), damage, rng).await;
+    let mended = damage_and_repair(cluster, rng.random_range(0..REPLICAS), damage, rng).await;
     acks.extend(load.finish().await);
     mended
 }
 
 async fn afterwards(cluster: &Cluster, acks: &[Ack], token: &mut u64, digests: &mut Digests) -> Result<(), String> {
-    cluster.try_until("a replica leads", SOON, async |cluster| cluster.leader().await.is_some()).await?;
+    cluster.try_until("a replica leads", WAIT_TIMEOUT, async |cluster| cluster.leader().await.is_some()).await?;
     // A replica that was just mended may be behind for a while.
     cluster.try_settle().await?;
     checks::nothing_lost(cluster, acks).await?;
-    checks::request_once(&cluster.client(), &acks[acks.len().saturating_sub(SENT_AGAIN)..]).await?;
+    checks::request_once(&cluster.client(), &acks[acks.len().saturating_sub(RESENT_SUBMISSIONS)..]).await?;
     let minted = checks::mint_token(&cluster.client()).await.map_err(|error| error.to_string())?;
     if minted <= *token {
         return Err(format!("token_grows: token {minted} was given after {token} had been"));

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::cluster::{Cluster, SOON};
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
 
 /// Where bytes all over a file are replaced: one in so many.
 const SPREAD: u64 = 512;
@@ -91,7 +91,7 @@ impl Damage {
     }
 
     /// Damages the directory of a replica that does not run: the files. An error: there is nothing yet to damage so.
-    pub fn strike(self, dir: &Path, rng: &mut StdRng) -> Result<Vec<PathBuf>, String> {
+    pub fn inject(self, dir: &Path, rng: &mut StdRng) -> Result<Vec<PathBuf>, String> {
         let log = dir.join("log");
         match self {
             Damage::BitInLog => flip(&newest_segment(&log)?, rng),
@@ -142,7 +142,7 @@ impl Damage {
 }
 
 /// Starts a replica whose files were damaged, and looks what it makes of it. An error: it made what it must not.
-pub async fn start_and_look(
+pub async fn start_and_observe(
     cluster: &mut Cluster,
     at: usize,
     damage: Damage,
@@ -150,7 +150,7 @@ pub async fn start_and_look(
 ) -> Result<Outcome, String> {
     let before = cluster.replica_log(at).len();
     cluster.restart_replica(at);
-    let outcome = match cluster.serves_or_ends(at, SOON).await? {
+    let outcome = match cluster.serves_or_ends(at, WAIT_TIMEOUT).await? {
         Some(code) => {
             let said = cluster.replica_log(at)[before..].to_owned();
             let named = struck.iter().filter_map(|path| path.file_name()?.to_str()).any(|name| said.contains(name));

@@ -10,10 +10,10 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::cluster::{Cluster, SOON};
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
 use crate::damage::{self, Damage, Outcome};
 use crate::disk::Disk;
-use crate::nemesis::{GPUS, LEASE, NODES, REPLICAS};
+use crate::nemesis::{GPUS, LEASE_TTL, NODES, REPLICAS};
 use crate::network::{CLIENTS, Link, Network};
 use crate::people;
 use crate::resources;
@@ -113,7 +113,7 @@ pub enum Fault {
 impl Fault {
     /// All that strike an open cluster.
     pub fn all() -> Vec<Self> {
-        Self::value_variants().iter().copied().filter(|fault| !fault.is_of_secure()).collect()
+        Self::value_variants().iter().copied().filter(|fault| !fault.needs_secure_cluster()).collect()
     }
 
     /// Those that take a secure cluster.
@@ -121,7 +121,7 @@ impl Fault {
         vec![Fault::LoseCaKey, Fault::LoseAgentKey, Fault::ChangeRoles, Fault::Rotate, Fault::OldKeys]
     }
 
-    pub fn is_of_secure(self) -> bool {
+    pub fn needs_secure_cluster(self) -> bool {
         Self::of_secure().contains(&self)
     }
 
@@ -131,7 +131,7 @@ impl Fault {
     }
 
     /// What the machine must offer for it.
-    pub fn needs(self) -> Option<Need> {
+    pub fn needs(self) -> Option<Prerequisite> {
         match self {
             Fault::Halves
             | Fault::IsolateLeader
@@ -142,11 +142,11 @@ impl Fault {
             | Fault::DelayAndReorder
             | Fault::Loss
             | Fault::TinyBandwidth
-            | Fault::SmallPackets => Some(Need::Network),
-            Fault::SlowFsync | Fault::FailingFsync => Some(Need::Strace),
-            Fault::FullDisk | Fault::FullDisks | Fault::ReadOnlyDisk | Fault::AgentPowerCut => Some(Need::Disk),
-            Fault::MemoryLimit => Some(Need::MemoryGroup),
-            Fault::WallClock | Fault::ClockRate => Some(Need::Clocks),
+            | Fault::SmallPackets => Some(Prerequisite::Network),
+            Fault::SlowFsync | Fault::FailingFsync => Some(Prerequisite::Strace),
+            Fault::FullDisk | Fault::FullDisks | Fault::ReadOnlyDisk | Fault::AgentPowerCut => Some(Prerequisite::Disk),
+            Fault::MemoryLimit => Some(Prerequisite::MemoryGroup),
+            Fault::WallClock | Fault::ClockRate => Some(Prerequisite::Clocks),
             _ => None,
         }
     }
@@ -181,7 +181,7 @@ impl Fault {
 
 /// What a fault needs of the machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Need {
+pub enum Prerequisite {
     Network,
     Strace,
     Disk,
@@ -189,15 +189,15 @@ pub enum Need {
     Clocks,
 }
 
-impl Need {
+impl Prerequisite {
     /// Whether it is there, or why not.
     pub fn available(self) -> Result<(), String> {
         match self {
-            Need::Network => Network::available(),
-            Need::Disk => Disk::available(),
-            Need::MemoryGroup => resources::memory_available(),
-            Need::Clocks => resources::clocks_available(),
-            Need::Strace => {
+            Prerequisite::Network => Network::available(),
+            Prerequisite::Disk => Disk::available(),
+            Prerequisite::MemoryGroup => resources::memory_available(),
+            Prerequisite::Clocks => resources::clocks_available(),
+            Prerequisite::Strace => {
                 let asked = Command::new("strace").arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
                 asked.map(|_| ()).map_err(|error| format!("strace: {error}"))
             }
@@ -205,59 +205,59 @@ impl Need {
     }
 }
 
-pub struct Struck {
+pub struct Injection {
     pub target: String,
     pub took_effect: bool,
 }
 
 /// One fault and its end. An error: the cluster did not come back as it must, or the fault could not be made.
-pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Struck, String> {
+pub async fn inject_fault(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Injection, String> {
     let away = Duration::from_millis(rng.random_range(0..2_500));
     let node = NODES[rng.random_range(0..NODES.len())];
     match fault {
         Fault::KillLeader => {
-            let (at, term) = cluster.find_leader(0, SOON).await?;
+            let (at, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
             cluster.kill_replica(at);
-            cluster.find_leader(term, SOON).await?;
+            cluster.find_leader(term, WAIT_TIMEOUT).await?;
             cluster.restart_replica(at);
-            Ok(Struck { target: format!("r{at}"), took_effect: true })
+            Ok(Injection { target: format!("r{at}"), took_effect: true })
         }
         Fault::KillReplica => {
             let at = rng.random_range(0..REPLICAS);
             cluster.kill_replica(at);
             tokio::time::sleep(away).await;
             cluster.restart_replica(at);
-            Ok(Struck { target: format!("r{at}"), took_effect: true })
+            Ok(Injection { target: format!("r{at}"), took_effect: true })
         }
         Fault::KillAll => {
-            let (_, term) = cluster.find_leader(0, SOON).await?;
+            let (_, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
             (0..REPLICAS).for_each(|at| cluster.kill_replica(at));
             tokio::time::sleep(away).await;
             (0..REPLICAS).for_each(|at| cluster.restart_replica(at));
-            cluster.find_leader(term, SOON).await?;
-            Ok(Struck { target: "all replicas".to_owned(), took_effect: true })
+            cluster.find_leader(term, WAIT_TIMEOUT).await?;
+            Ok(Injection { target: "all replicas".to_owned(), took_effect: true })
         }
         Fault::FreezeLeader => {
-            let (at, term) = cluster.find_leader(0, SOON).await?;
+            let (at, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
             cluster.signal_replica(at, Signal::STOP);
-            let next = cluster.find_leader(term, SOON).await;
+            let next = cluster.find_leader(term, WAIT_TIMEOUT).await;
             let stopped = cluster.replica(at).state() == Some('T');
             cluster.signal_replica(at, Signal::CONT);
             next?;
-            Ok(Struck { target: format!("r{at}"), took_effect: stopped })
+            Ok(Injection { target: format!("r{at}"), took_effect: stopped })
         }
         Fault::RestartLeader => {
-            let (at, _) = cluster.find_leader(0, SOON).await?;
+            let (at, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
             let code = cluster.stop_replica(at)?;
             cluster.restart_replica(at);
-            Ok(Struck { target: format!("r{at}"), took_effect: code == 0 })
+            Ok(Injection { target: format!("r{at}"), took_effect: code == 0 })
         }
         Fault::KillAgent => {
             let epoch = epoch(cluster, node).await?;
             cluster.kill_agent(node);
             tokio::time::sleep(away).await;
             cluster.start_agent(node, GPUS);
-            Ok(Struck { target: node.to_owned(), took_effect: comes_back(cluster, node, epoch).await? })
+            Ok(Injection { target: node.to_owned(), took_effect: comes_back(cluster, node, epoch).await? })
         }
         Fault::KillAgentAndShims => {
             let node = busy(cluster, node).await;
@@ -266,7 +266,7 @@ pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Re
             tokio::time::sleep(away).await;
             cluster.start_agent(node, GPUS);
             comes_back(cluster, node, epoch).await?;
-            Ok(Struck { target: node.to_owned(), took_effect: shims > 0 })
+            Ok(Injection { target: node.to_owned(), took_effect: shims > 0 })
         }
         Fault::AgentPowerCut => {
             let node = busy(cluster, node).await;
@@ -275,41 +275,41 @@ pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Re
             tokio::time::sleep(away).await;
             cluster.start_agent(node, GPUS);
             comes_back(cluster, node, epoch).await?;
-            Ok(Struck { target: node.to_owned(), took_effect: shims > 0 })
+            Ok(Injection { target: node.to_owned(), took_effect: shims > 0 })
         }
         Fault::FreezeAgent => {
             cluster.signal_agent(node, Signal::STOP);
             // The lease, its drift bound and margin, and a look of the leader.
-            tokio::time::sleep(LEASE + Duration::from_secs(4)).await;
+            tokio::time::sleep(LEASE_TTL + Duration::from_secs(4)).await;
             let seen = cluster.node_as_the_leader_sees_it(node).await;
             let silent = seen.is_some_and(|node| node.state == "SILENT");
             cluster.signal_agent(node, Signal::CONT);
-            Ok(Struck { target: node.to_owned(), took_effect: silent })
+            Ok(Injection { target: node.to_owned(), took_effect: silent })
         }
         Fault::RollingRestart => {
             let mut orderly = true;
             for at in 0..REPLICAS {
                 orderly &= cluster.stop_replica(at)? == 0;
                 cluster.restart_replica(at);
-                cluster.find_leader(0, SOON).await?;
+                cluster.find_leader(0, WAIT_TIMEOUT).await?;
             }
-            Ok(Struck { target: "all replicas".to_owned(), took_effect: orderly })
+            Ok(Injection { target: "all replicas".to_owned(), took_effect: orderly })
         }
         Fault::SlowFsync => {
-            let (at, _) = cluster.find_leader(0, SOON).await?;
+            let (at, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
             let tracer = Tracer::attach(cluster.replica(at).pid(), "delay_enter=400000")?;
             tokio::time::sleep(Duration::from_secs(6)).await;
-            Ok(Struck { target: format!("r{at}"), took_effect: tracer.detach()? > 0 })
+            Ok(Injection { target: format!("r{at}"), took_effect: tracer.detach()? > 0 })
         }
         Fault::FailingFsync => {
-            let (at, _) = cluster.find_leader(0, SOON).await?;
+            let (at, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
             let tracer = Tracer::attach(cluster.replica(at).pid(), "error=EIO")?;
             let ended = cluster.replica_ended(at);
             let failed = tracer.detach()?;
             ended.map_err(|error| format!("a replica whose fsync failed goes on: {error}"))?;
             tokio::time::sleep(away).await;
             cluster.restart_replica(at);
-            Ok(Struck { target: format!("r{at}"), took_effect: failed > 0 })
+            Ok(Injection { target: format!("r{at}"), took_effect: failed > 0 })
         }
         Fault::FullDisk => resources::fill_disk(cluster).await,
         Fault::FullDisks => people::fill_all_disks(cluster).await,
@@ -340,7 +340,7 @@ pub async fn strike(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Re
 }
 
 /// Takes out a replica that is dead, or one that lives on for a while as no member, and lets a new one join in its place.
-async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Struck, String> {
+async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let old = cluster.known_member(at).await?.replica_id;
     let dead = rng.random_bool(0.5);
@@ -361,20 +361,20 @@ async fn replace_replica(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Stru
     cluster.rejoin_replica(at).await?;
     let new = cluster.member(at).await.map(|member| member.replica_id);
     let how = if dead { "dead" } else { "alive" };
-    Ok(Struck { target: format!("r{at}, {how}"), took_effect: new.is_some_and(|new| new != old) })
+    Ok(Injection { target: format!("r{at}, {how}"), took_effect: new.is_some_and(|new| new != old) })
 }
 
-async fn damage_files(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Struck, String> {
+async fn damage_files(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let damage = Damage::ALL[rng.random_range(0..Damage::ALL.len())];
-    let outcome = damage_and_mend(cluster, at, damage, rng).await?;
+    let outcome = damage_and_repair(cluster, at, damage, rng).await?;
     let took_effect = outcome.is_some_and(|outcome| outcome != Outcome::Unnoticed);
-    Ok(Struck { target: format!("r{at}, {}", damage.name()), took_effect })
+    Ok(Injection { target: format!("r{at}, {}", damage.name()), took_effect })
 }
 
 /// Damages a replica's files and starts it; one that refuses them joins again with an empty directory. `None`: there was nothing yet
 /// to damage. An error: it made of it what it must not, or did not come back.
-pub async fn damage_and_mend(
+pub async fn damage_and_repair(
     cluster: &mut Cluster,
     at: usize,
     damage: Damage,
@@ -382,11 +382,11 @@ pub async fn damage_and_mend(
 ) -> Result<Option<Outcome>, String> {
     cluster.kill_replica(at);
     let dir = cluster.replica_dir(at);
-    let Ok(struck) = damage.strike(&dir, rng) else {
+    let Ok(struck) = damage.inject(&dir, rng) else {
         cluster.restart_replica(at);
         return Ok(None);
     };
-    let outcome = damage::start_and_look(cluster, at, damage, &struck).await?;
+    let outcome = damage::start_and_observe(cluster, at, damage, &struck).await?;
     if outcome == Outcome::Refused {
         cluster.remove_replica(at).await?;
         cluster.rejoin_replica(at).await?;
@@ -413,15 +413,15 @@ pub async fn epoch(cluster: &Cluster, node: &str) -> Result<u64, String> {
 /// Registered anew, and ready.
 pub async fn comes_back(cluster: &Cluster, node: &str, epoch: u64) -> Result<bool, String> {
     let what = format!("{node} is back");
-    let back = cluster.try_until(&what, SOON, async |cluster| {
+    let back = cluster.try_until(&what, WAIT_TIMEOUT, async |cluster| {
         cluster.node(node).await.is_some_and(|node| node.epoch > epoch && node.state == "READY")
     });
     back.await.map(|()| true)
 }
 
 /// Breaks links for a while, and heals them.
-async fn strike_links(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Struck, String> {
-    let (leader, term) = cluster.find_leader(0, SOON).await?;
+async fn strike_links(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> Result<Injection, String> {
+    let (leader, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     let other = (leader + rng.random_range(1..REPLICAS)) % REPLICAS;
     let names: Vec<String> = (0..REPLICAS).map(|at| format!("r{at}")).collect();
     let replicas: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -446,7 +446,7 @@ async fn strike_links(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> 
         Fault::SmallPackets => network.set_both(&[its], &others, &Link { longest: Some(1_000), ..Link::default() }),
         Fault::AgentSeesFollowers => {
             network.set_both(&[node], &[its], &Link::cut());
-            hold = LEASE + Duration::from_secs(4);
+            hold = LEASE_TTL + Duration::from_secs(4);
             target = format!("{node} and {its}");
         }
         Fault::ClientsSeeOldLeader => {
@@ -466,13 +466,13 @@ async fn strike_links(cluster: &mut Cluster, fault: Fault, rng: &mut StdRng) -> 
     tokio::time::sleep(hold).await;
     // Parted from every other replica, a leader must have lost its place to another.
     let next = match fault {
-        Fault::IsolateLeader | Fault::ClientsSeeOldLeader => cluster.find_leader(term, SOON).await.map(|_| ()),
+        Fault::IsolateLeader | Fault::ClientsSeeOldLeader => cluster.find_leader(term, WAIT_TIMEOUT).await.map(|_| ()),
         Fault::SmallPackets => people::submit_large(cluster).await,
         _ => Ok(()),
     };
     let struck = cluster.network().map_or(0, Network::heal);
     next?;
-    Ok(Struck { target, took_effect: struck > 0 })
+    Ok(Injection { target, took_effect: struck > 0 })
 }
 
 fn without<'a>(names: &[&'a str], one: &str) -> Vec<&'a str> {

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use gpu_agent::agent::core::{Action, Core, Event, Launch, Listing};
-use gpu_agent::agent::part::Rank;
-use gpu_agent::agent::session::{PATIENCE, Session, Told, Troubles, for_registration, for_report};
+use gpu_agent::agent::core::{Action, Core, Event, Launch, AttemptListing};
+use gpu_agent::agent::part::RankState;
+use gpu_agent::agent::session::{RPC_TIMEOUTS, Session, SessionEvent, LogThrottle, for_registration, for_report};
 use gpu_agent::clock::boot_ms;
-use gpu_agent::shim::record::{Cause, Exit, Outcome, Used};
+use gpu_agent::shim::record::{Cause, Exit, Outcome, ResourceUsage};
 use proto::{Client, Identity, reason, v1};
 use serde::Serialize;
 use tokio::sync::mpsc;
@@ -22,13 +22,13 @@ const PORT: u32 = 29_500;
 
 /// The agents end when this is dropped.
 pub struct Fleet {
-    machines: Vec<Arc<Figures>>,
+    machines: Vec<Arc<AgentStats>>,
     _agents: JoinSet<()>,
 }
 
 /// Of one machine.
 #[derive(Default)]
-struct Figures {
+struct AgentStats {
     /// When a heartbeat was last acknowledged, by [`boot_ms`]; 0 = never.
     acknowledged_ms: AtomicU64,
     running: AtomicU64,
@@ -38,7 +38,7 @@ struct Figures {
 
 /// Of all machines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Census {
+pub struct FleetStats {
     /// Machines of which a heartbeat was ever acknowledged, and the time since the oldest of their last acknowledgements.
     pub heard: u64,
     pub longest_silence_ms: u64,
@@ -51,10 +51,10 @@ pub struct Census {
 impl Fleet {
     /// Starts the agents `n00000`, `n00001` ..., one after the other within `spread`.
     pub fn start(servers: &[String], identity: &Identity, agents: usize, spread: Duration) -> Self {
-        let machines: Vec<Arc<Figures>> = (0..agents).map(|_| Arc::default()).collect();
+        let machines: Vec<Arc<AgentStats>> = (0..agents).map(|_| Arc::default()).collect();
         let mut tasks = JoinSet::new();
         for (number, figures) in machines.iter().enumerate() {
-            let client = Client::new(servers.to_vec(), identity.clone()).with_patience(PATIENCE);
+            let client = Client::new(servers.to_vec(), identity.clone()).with_patience(RPC_TIMEOUTS);
             let (figures, wait) = (figures.clone(), spread.mul_f64(number as f64 / agents as f64));
             tasks.spawn(async move {
                 tokio::time::sleep(wait).await;
@@ -64,8 +64,8 @@ impl Fleet {
         Self { machines, _agents: tasks }
     }
 
-    pub fn census(&self) -> Census {
-        let (now, mut all) = (boot_ms(), Census::default());
+    pub fn census(&self) -> FleetStats {
+        let (now, mut all) = (boot_ms(), FleetStats::default());
         for machine in &self.machines {
             let acknowledged_ms = machine.acknowledged_ms.load(Relaxed);
             if acknowledged_ms > 0 {
@@ -97,11 +97,11 @@ struct Agent {
     parts: BTreeMap<u64, Part>,
     max_token: u64,
     events: mpsc::UnboundedSender<Event>,
-    told: mpsc::Sender<(u64, Told)>,
-    figures: Arc<Figures>,
+    told: mpsc::Sender<(u64, SessionEvent)>,
+    figures: Arc<AgentStats>,
 }
 
-async fn run(number: usize, client: Client, figures: Arc<Figures>) {
+async fn run(number: usize, client: Client, figures: Arc<AgentStats>) {
     let (events, mut inbox) = mpsc::unbounded_channel();
     let (told, mut messages) = mpsc::channel(16);
     let (core, parts) = (Core::new((0, 0)), BTreeMap::new());
@@ -129,20 +129,20 @@ async fn run(number: usize, client: Client, figures: Arc<Figures>) {
 }
 
 impl Agent {
-    fn heard(&mut self, number: u64, told: Told) -> Option<Event> {
+    fn heard(&mut self, number: u64, told: SessionEvent) -> Option<Event> {
         let session = self.session.as_mut().filter(|session| session.number == number)?;
         Some(match told {
-            Told::Opened(outbox, leader) => {
+            SessionEvent::Opened(outbox, leader) => {
                 (session.outbox, session.leader) = (Some(outbox), leader);
                 Event::Connected
             }
-            Told::Message(message) => {
+            SessionEvent::Message(message) => {
                 if matches!(&message.what, Some(v1::leader_message::What::Ack(ack)) if ack.heartbeat > 0) {
                     self.figures.acknowledged_ms.store(boot_ms(), Relaxed);
                 }
                 Event::FromLeader(message)
             }
-            Told::Closed | Told::Removed(_) => {
+            SessionEvent::Closed | SessionEvent::Removed(_) => {
                 session.outbox = None;
                 Event::Disconnected
             }
@@ -160,7 +160,7 @@ impl Agent {
             Action::Connect => {
                 self.sessions += 1;
                 let (hello, told) = (self.message(0, Vec::new()), self.told.clone());
-                self.session = Some(Session::open(&self.client, hello, self.sessions, told, Troubles::default()));
+                self.session = Some(Session::open(&self.client, hello, self.sessions, told, LogThrottle::default()));
             }
             Action::Heartbeat { number, tokens } => {
                 if let Some(outbox) = self.session.as_ref().and_then(|session| session.outbox.as_ref()) {
@@ -191,7 +191,7 @@ impl Agent {
         }
     }
 
-    fn register(&self, Listing { running, finished, dead, after_epoch, overtaken }: Listing) {
+    fn register(&self, AttemptListing { running, finished, dead, after_epoch, overtaken }: AttemptListing) {
         let (machine, max_token) = (Some(facts(self.number)), self.max_token);
         let request =
             v1::RegisterRequest { machine, max_token, running, finished, dead, after_epoch, ..Default::default() };
@@ -216,7 +216,7 @@ impl Agent {
             token,
             Part { ranks: lease.ranks, deadline, ends_at_once: body.argv == ["true"], has_started: false },
         );
-        let rank = if open { Rank::Started } else { Rank::Waiting };
+        let rank = if open { RankState::Started } else { RankState::Waiting };
         let _ = self.events.send(Event::Launched { token, port: PORT, ranks: vec![rank; lease.ranks as usize] });
         if open {
             self.start(token);
@@ -228,7 +228,7 @@ impl Agent {
         part.has_started = true;
         let (ranks, ends_at_once) = (part.ranks, part.ends_at_once);
         self.figures.started.fetch_add(1, Relaxed);
-        self.tell(token, ranks, &Rank::Started);
+        self.tell(token, ranks, &RankState::Started);
         if ends_at_once {
             self.end(token, Exit { code: 0, signal: 0 }, Cause::Own);
         }
@@ -237,10 +237,10 @@ impl Agent {
     fn end(&mut self, token: u64, exit: Exit, cause: Cause) {
         let Some(part) = self.parts.remove(&token) else { return };
         let outcome = match part.has_started {
-            true => Outcome::Exited { exit, cause, at: boot_ms(), used: Used::default() },
+            true => Outcome::Exited { exit, cause, at: boot_ms(), used: ResourceUsage::default() },
             false => Outcome::NeverStarted,
         };
-        self.tell(token, part.ranks, &Rank::Ended(outcome));
+        self.tell(token, part.ranks, &RankState::Ended(outcome));
     }
 
     fn expire(&mut self, now: u64) {
@@ -252,7 +252,7 @@ impl Agent {
         }
     }
 
-    fn tell(&self, token: u64, ranks: u32, rank: &Rank) {
+    fn tell(&self, token: u64, ranks: u32, rank: &RankState) {
         for local in 0..ranks {
             let _ = self.events.send(Event::Rank { token, local, rank: rank.clone() });
         }

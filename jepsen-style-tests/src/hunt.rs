@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::cluster::block_on;
-use crate::faults::{Fault, Need};
+use crate::faults::{Fault, Prerequisite};
 use crate::nemesis;
 use crate::network::Network;
 use crate::verdict::Verdict;
 use crate::{corrupt, powercut, replays};
 
 /// Time within which each bug must be caught.
-pub const WITHIN: Duration = Duration::from_secs(600);
+pub const DETECTION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The run that is repeated, each time with another seed.
 #[derive(Clone, Copy, Debug)]
-pub enum How {
+pub enum Scenario {
     /// Each of these faults once, a run.
     Nemesis(&'static [Fault]),
     Corrupt,
@@ -29,24 +29,24 @@ pub enum How {
 #[derive(Clone, Copy, Debug)]
 pub struct Hunt {
     pub bug: &'static str,
-    how: How,
+    how: Scenario,
     breaks: &'static [&'static str],
 }
 
 /// Without `freed_on_first_exit`: an agent starts nothing on GPUs that it still sees in use, so only the simulation can show it.
 pub const ALL: [Hunt; 8] = [
-    Hunt { bug: "ack_without_fsync", how: How::Powercut, breaks: &["nothing_lost"] },
-    Hunt { bug: "token_not_in_snapshot", how: How::Corrupt, breaks: &["token_grows", "replicas_equal"] },
-    Hunt { bug: "watch_skips", how: How::Nemesis(&[Fault::KillReplica]), breaks: &["watch"] },
+    Hunt { bug: "ack_without_fsync", how: Scenario::Powercut, breaks: &["nothing_lost"] },
+    Hunt { bug: "token_not_in_snapshot", how: Scenario::Corrupt, breaks: &["token_grows", "replicas_equal"] },
+    Hunt { bug: "watch_skips", how: Scenario::Nemesis(&[Fault::KillReplica]), breaks: &["watch"] },
     Hunt {
         bug: "read_without_quorum",
-        how: How::Nemesis(&[Fault::ClientsSeeOldLeader]),
+        how: Scenario::Nemesis(&[Fault::ClientsSeeOldLeader]),
         breaks: &["clients_linearizable"],
     },
-    Hunt { bug: "shim_trusts_agent", how: How::Nemesis(&[Fault::FreezeAgent]), breaks: &["one_attempt_alive"] },
-    Hunt { bug: "random_in_apply", how: How::Nemesis(&[Fault::KillAgentAndShims]), breaks: &["replicas_equal"] },
-    Hunt { bug: "fence_not_synced", how: How::Nemesis(&[Fault::AgentPowerCut]), breaks: &["fence_kept"] },
-    Hunt { bug: "dedup_in_leader", how: How::Replays, breaks: &["request_once"] },
+    Hunt { bug: "shim_trusts_agent", how: Scenario::Nemesis(&[Fault::FreezeAgent]), breaks: &["one_attempt_alive"] },
+    Hunt { bug: "random_in_apply", how: Scenario::Nemesis(&[Fault::KillAgentAndShims]), breaks: &["replicas_equal"] },
+    Hunt { bug: "fence_not_synced", how: Scenario::Nemesis(&[Fault::AgentPowerCut]), breaks: &["fence_kept"] },
+    Hunt { bug: "dedup_in_leader", how: Scenario::Replays, breaks: &["request_once"] },
 ];
 
 /// What the runs with one bug showed.
@@ -65,7 +65,7 @@ impl Hunt {
     pub fn run(&self, out: &Path) -> Caught {
         let began = Instant::now();
         let mut caught = Caught { by: None, runs: 0, took: Duration::ZERO, others: Vec::new() };
-        while caught.by.is_none() && began.elapsed() < WITHIN {
+        while caught.by.is_none() && began.elapsed() < DETECTION_TIMEOUT {
             caught.runs += 1;
             let verdict = self.once(caught.runs, out);
             for said in verdict.violations.iter().chain(&verdict.empty).chain(&verdict.idle) {
@@ -82,11 +82,11 @@ impl Hunt {
     fn once(&self, seed: u64, out: &Path) -> Verdict {
         let planted = Some(self.bug.to_owned());
         match self.how {
-            How::Corrupt => block_on(corrupt::run(&corrupt::Plan { times: 18, seed, planted })),
-            How::Powercut => block_on(powercut::run(&powercut::Plan { cuts: 5, replicas: 1, seed, planted })),
-            How::Replays => block_on(replays::run(&replays::Plan { ids: 2_000, times: 10, seed, planted })),
-            How::Nemesis(faults) => {
-                let network = faults.iter().any(|fault| fault.needs() == Some(Need::Network));
+            Scenario::Corrupt => block_on(corrupt::run(&corrupt::Plan { times: 18, seed, planted })),
+            Scenario::Powercut => block_on(powercut::run(&powercut::Plan { cuts: 5, replicas: 1, seed, planted })),
+            Scenario::Replays => block_on(replays::run(&replays::Plan { ids: 2_000, times: 10, seed, planted })),
+            Scenario::Nemesis(faults) => {
+                let network = faults.iter().any(|fault| fault.needs() == Some(Prerequisite::Network));
                 let network = if network { Network::make(&nemesis::machines(), seed).map(Some) } else { Ok(None) };
                 let network: Option<Arc<Network>> = match network {
                     Ok(network) => network,

@@ -16,7 +16,7 @@ const STAGGER: u32 = 8;
 /// Effects of each attempt that ran to its end.
 const EFFECTS: usize = 2;
 /// Time from one beat of a rank to the next.
-pub const BEAT: Duration = Duration::from_millis(200);
+pub const BEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shell functions by which a rank exits with 1 once the next rank has died. Each rank locks a file while it lives and
 /// empties it when it is done, so a slow peer is never taken for a dead one.
@@ -53,13 +53,13 @@ pub struct FenceLeft {
 }
 
 impl Sink {
-    pub fn of(out: &Path) -> Self {
+    pub fn new(out: &Path) -> Self {
         Self { ledger: out.join("ledger"), effects: out.join("effects"), fences: out.join("fences.json") }
     }
 
     /// A new, empty ledger in this directory.
     pub fn empty(out: &Path) -> Result<Self, String> {
-        let sink = Self::of(out);
+        let sink = Self::new(out);
         let _ = fs::remove_file(&sink.ledger);
         let _ = fs::remove_file(&sink.fences);
         let _ = fs::remove_dir_all(&sink.effects);
@@ -98,7 +98,7 @@ impl Sink {
             Err(error) => return Err(format!("{}: {error}", self.ledger.display())),
         };
         let lines: Result<Vec<Line>, String> = text.lines().map(parse).collect();
-        let mut ledger = Ledger::of(&lines?);
+        let mut ledger = Ledger::from_lines(&lines?);
         let wrong = |error: std::io::Error| format!("{}: {error}", self.effects.display());
         for entry in fs::read_dir(&self.effects).map_err(wrong)? {
             let entry = entry.map_err(wrong)?;
@@ -115,7 +115,7 @@ impl Sink {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum LineKind {
     Start,
     Beat,
     End,
@@ -124,7 +124,7 @@ pub enum What {
 /// One line of a rank.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
-    pub what: What,
+    pub what: LineKind,
     pub job: u64,
     pub attempt: u32,
     pub rank: u32,
@@ -138,7 +138,7 @@ pub struct Line {
 
 /// One attempt of a job, over all its ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Life {
+struct AttemptSpan {
     token: u64,
     first_ms: u64,
     last_ms: u64,
@@ -171,7 +171,7 @@ pub struct Ledger {
     held: BTreeMap<String, BTreeMap<RankKey, (u64, u64)>>,
     /// By job, in the order in which they passed.
     effects: BTreeMap<u64, Vec<Effect>>,
-    lives: BTreeMap<u64, BTreeMap<u32, Life>>,
+    lives: BTreeMap<u64, BTreeMap<u32, AttemptSpan>>,
     /// Two ranks of one attempt must carry the same token.
     mixed: Vec<String>,
     /// Token and time of each rank's start, by node.
@@ -180,10 +180,10 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    pub fn of(lines: &[Line]) -> Self {
+    pub fn from_lines(lines: &[Line]) -> Self {
         let mut ledger = Self::default();
         for line in lines {
-            let new = Life { token: line.token, first_ms: line.at_ms, last_ms: line.at_ms, ends: 0 };
+            let new = AttemptSpan { token: line.token, first_ms: line.at_ms, last_ms: line.at_ms, ends: 0 };
             let life = ledger.lives.entry(line.job).or_default().entry(line.attempt).or_insert(new);
             if life.token != line.token {
                 ledger.mixed.push(format!(
@@ -193,8 +193,8 @@ impl Ledger {
             }
             life.first_ms = life.first_ms.min(line.at_ms);
             life.last_ms = life.last_ms.max(line.at_ms);
-            life.ends += u32::from(line.what == What::End);
-            if line.what == What::Start {
+            life.ends += u32::from(line.what == LineKind::End);
+            if line.what == LineKind::Start {
                 ledger.starts.entry(line.node.clone()).or_default().push((line.token, line.at_ms));
             }
             for gpu in &line.gpus {
@@ -346,16 +346,16 @@ impl Ledger {
     }
 
     /// The first finding over neighbouring attempts of a job.
-    fn each_next(&self, wrong: impl Fn(u64, (u32, Life), (u32, Life)) -> Option<String>) -> Result<(), String> {
+    fn each_next(&self, wrong: impl Fn(u64, (u32, AttemptSpan), (u32, AttemptSpan)) -> Option<String>) -> Result<(), String> {
         for (job, attempts) in &self.lives {
-            let mut before: Option<(u32, Life)> = None;
+            let mut before: Option<(u32, AttemptSpan)> = None;
             for (attempt, life) in attempts {
                 if let Some(found) = before.and_then(|before| wrong(*job, before, (*attempt, *life))) {
                     return Err(found);
                 }
                 // The widest reach of all earlier attempts counts, not only the last one's.
                 let reach = before.map_or(0, |(_, old)| old.last_ms).max(life.last_ms);
-                before = Some((*attempt, Life { last_ms: reach, ..*life }));
+                before = Some((*attempt, AttemptSpan { last_ms: reach, ..*life }));
             }
         }
         Ok(())
@@ -367,9 +367,9 @@ fn parse(line: &str) -> Result<Line, String> {
     let words: Vec<&str> = line.split(' ').collect();
     let &[what, job, attempt, rank, token, at, place] = words.as_slice() else { return Err(wrong()) };
     let what = match what {
-        "start" => What::Start,
-        "beat" => What::Beat,
-        "end" => What::End,
+        "start" => LineKind::Start,
+        "beat" => LineKind::Beat,
+        "end" => LineKind::End,
         _ => return Err(wrong()),
     };
     let (seconds, hundredths) = at.split_once('.').ok_or_else(wrong)?;
@@ -407,9 +407,9 @@ mod tests {
         let gpus = vec!["n1:0".to_owned()];
         let line =
             |what, at_ms| Line { what, job, attempt, rank: 0, token, at_ms, node: "n1".to_owned(), gpus: gpus.clone() };
-        let mut lines = vec![line(What::Start, *times_ms.start())];
-        lines.extend(times_ms.clone().step_by(200).map(|at| line(What::Beat, at)));
-        lines.push(line(if end { What::End } else { What::Beat }, *times_ms.end()));
+        let mut lines = vec![line(LineKind::Start, *times_ms.start())];
+        lines.extend(times_ms.clone().step_by(200).map(|at| line(LineKind::Beat, at)));
+        lines.push(line(if end { LineKind::End } else { LineKind::Beat }, *times_ms.end()));
         lines
     }
 
@@ -421,7 +421,7 @@ mod tests {
     }
 
     fn with_effects(lines: &[Line]) -> Ledger {
-        let mut ledger = Ledger::of(lines);
+        let mut ledger = Ledger::from_lines(lines);
         let effect = |number, attempt, token| Effect { number, attempt, token };
         ledger.effects.insert(1, vec![effect(1, 1, 10), effect(1, 2, 12), effect(2, 2, 12)]);
         ledger.effects.insert(2, vec![effect(1, 1, 11), effect(2, 1, 11)]);
@@ -458,23 +458,23 @@ mod tests {
         for late in [life(1, 1, 10, 3_020..=3_020, false), life(1, 1, 10, 4_900..=9_000, false)] {
             let mut lines = good();
             lines.extend(late);
-            let found = Ledger::of(&lines).one_attempt_alive().expect_err("attempt 1 lives on");
+            let found = Ledger::from_lines(&lines).one_attempt_alive().expect_err("attempt 1 lives on");
             assert!(found.contains("attempt 2 of job 1"), "{found}");
         }
         // An attempt that outlives its successor still counts against the one after that.
         let mut lines = good();
         lines.extend(life(2, 2, 13, 2_600..=2_700, false));
         lines.extend(life(2, 3, 14, 2_800..=2_900, false));
-        Ledger::of(&lines).one_attempt_alive().expect("apart");
+        Ledger::from_lines(&lines).one_attempt_alive().expect("apart");
         lines.extend(life(2, 1, 11, 2_850..=2_850, false));
-        Ledger::of(&lines).one_attempt_alive().expect_err("attempt 1 lives on");
+        Ledger::from_lines(&lines).one_attempt_alive().expect_err("attempt 1 lives on");
     }
 
     #[test]
     fn a_gpu_of_two_ranks_at_once_is_found() {
         let apart = [life(1, 1, 10, 1_000..=3_000, true), life(2, 1, 11, 3_000..=4_000, true)].concat();
-        Ledger::of(&apart).gpu_in_one_lease().expect("one after the other");
-        let found = Ledger::of(&good()).gpu_in_one_lease().expect_err("jobs 1 and 2");
+        Ledger::from_lines(&apart).gpu_in_one_lease().expect("one after the other");
+        let found = Ledger::from_lines(&good()).gpu_in_one_lease().expect_err("jobs 1 and 2");
         assert!(found.contains("n1:0 was of rank 0 of job 1"), "{found}");
     }
 
@@ -483,7 +483,7 @@ mod tests {
         // Tokens 10, 11 and 12 start at 1,000, 1,500 and 3,010 ms.
         let left = |cut_ms, max_token| Ledger {
             fences: vec![FenceLeft { node: "n1".to_owned(), cut_ms, max_token }],
-            ..Ledger::of(&good())
+            ..Ledger::from_lines(&good())
         };
         left(3_010, 11).fence_kept().expect("token 12 came later");
         left(9_000, 12).fence_kept().expect("all are known");
@@ -494,7 +494,7 @@ mod tests {
 
     #[test]
     fn a_token_that_does_not_grow_or_is_used_twice_is_found() {
-        let with = |more: Vec<Line>| Ledger::of(&[good(), more].concat()).token_grows();
+        let with = |more: Vec<Line>| Ledger::from_lines(&[good(), more].concat()).token_grows();
         with(life(2, 2, 9, 4_000..=4_100, true)).expect_err("lower than before");
         with(life(2, 2, 12, 4_000..=4_100, true)).expect_err("another job's");
         with(life(2, 1, 13, 2_000..=2_100, true)).expect_err("a second one in an attempt");
@@ -519,7 +519,7 @@ mod tests {
         let line = parse("beat 7 2 1 99 123.45 n1:a,b").expect("a line");
         let gpus = ["n1:a", "n1:b"].map(str::to_owned).to_vec();
         let node = "n1".to_owned();
-        let wanted = Line { what: What::Beat, job: 7, attempt: 2, rank: 1, token: 99, at_ms: 123_450, node, gpus };
+        let wanted = Line { what: LineKind::Beat, job: 7, attempt: 2, rank: 1, token: 99, at_ms: 123_450, node, gpus };
         assert_eq!(line, wanted);
         for wrong in ["", "beat 7 2 1 99", "beat 7 2 1 99 123 n1:", "stop 7 2 1 99 1.00 n1:", "beat 7 2 1 99 1.00 x"] {
             parse(wrong).expect_err("no line");

@@ -36,7 +36,7 @@ pub enum Order {
 }
 
 /// What was tried: at most so many states of the search, about 100 bytes each.
-const TRIED: usize = 2_000_000;
+const MAX_SEARCH_STATES: usize = 2_000_000;
 
 /// Looks for an order of the calls in which each answer is right, and no call comes before one that had ended when it began.
 pub fn order<M: Model>(calls: &[Timed<M::Call>]) -> Order {
@@ -50,13 +50,13 @@ pub fn order<M: Model>(calls: &[Timed<M::Call>]) -> Order {
 struct Search<'a, M: Model> {
     answered: Vec<&'a Timed<M::Call>>,
     unknown: Vec<&'a Timed<M::Call>>,
-    tried: HashSet<(Done, M::State)>,
+    tried: HashSet<(LinearizedSet, M::State)>,
     explained: usize,
 }
 
 /// Which calls have taken effect.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-struct Done {
+struct LinearizedSet {
     /// All answered ones before this, and not this one.
     first: usize,
     /// Those behind it.
@@ -64,7 +64,7 @@ struct Done {
     unknown: BTreeSet<usize>,
 }
 
-impl Done {
+impl LinearizedSet {
     fn has(&self, at: usize) -> bool {
         at < self.first || self.beyond.contains(&at)
     }
@@ -80,8 +80,8 @@ impl Done {
 
 /// One choice: which calls have taken effect, what the object is then, and which call is to be tried next: an answered one, or behind
 /// all of these one of unknown outcome.
-struct Place<S> {
-    done: Done,
+struct SearchFrame<S> {
+    done: LinearizedSet,
     state: S,
     next: usize,
 }
@@ -89,7 +89,7 @@ struct Place<S> {
 impl<M: Model> Search<'_, M> {
     fn run(&mut self) -> Order {
         let answered = self.answered.len();
-        let mut path = vec![Place { done: Done::default(), state: M::State::default(), next: 0 }];
+        let mut path = vec![SearchFrame { done: LinearizedSet::default(), state: M::State::default(), next: 0 }];
         while let Some(place) = path.last_mut() {
             // No open call may begin behind the end of another open one.
             let Some(end) = self.first_end(&place.done) else { return Order::Found };
@@ -115,10 +115,10 @@ impl<M: Model> Search<'_, M> {
                 done.unknown.insert(at - answered);
             }
             if self.tried.insert((done.clone(), state.clone())) {
-                if self.tried.len() > TRIED {
+                if self.tried.len() > MAX_SEARCH_STATES {
                     return Order::GivenUp;
                 }
-                path.push(Place { next: done.first, done, state });
+                path.push(SearchFrame { next: done.first, done, state });
                 self.explained = self.explained.max(path.len() - 1);
             }
         }
@@ -126,7 +126,7 @@ impl<M: Model> Search<'_, M> {
     }
 
     /// When the first call that was answered and has not taken effect yet ended; `None`: all have.
-    fn first_end(&self, done: &Done) -> Option<u64> {
+    fn first_end(&self, done: &LinearizedSet) -> Option<u64> {
         let mut first = None;
         for at in done.first..self.answered.len() {
             if first.is_some_and(|end| self.answered[at].from > end) {

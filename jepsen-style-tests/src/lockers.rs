@@ -25,13 +25,13 @@ pub const LOCKERS: usize = 3;
 /// A lock has another name after so many sections: no history is too long to be searched.
 const SECTIONS_A_NAME: u64 = 20;
 /// A client that waits longer leaves the queue.
-const PATIENCE: Duration = Duration::from_secs(15);
-const SECTION: Duration = Duration::from_millis(60);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
+const HOLD_DURATION: Duration = Duration::from_millis(60);
 /// Longer than any run: such a session does not end by itself.
-const LASTING_MS: u64 = 6 * 3_600_000;
-const BRIEF_MS: u64 = 2_000;
+const LONG_SESSION_TTL_MS: u64 = 6 * 3_600_000;
+const SHORT_SESSION_TTL_MS: u64 = 2_000;
 /// How long a holder of a brief session falls silent, at times.
-const SILENCE: Duration = Duration::from_secs(5);
+const SILENCE_DURATION: Duration = Duration::from_secs(5);
 
 pub struct Lockers {
     stop: Arc<AtomicBool>,
@@ -71,7 +71,7 @@ impl Lockers {
         std::fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         let mut lockers = Self { stop: Arc::default(), clients: JoinSet::new() };
         let mut process = first;
-        for (prefix, ttl_ms) in [("lasting", LASTING_MS), ("brief", BRIEF_MS)] {
+        for (prefix, ttl_ms) in [("lasting", LONG_SESSION_TTL_MS), ("brief", SHORT_SESSION_TTL_MS)] {
             let (stop, history) = (lockers.stop.clone(), history.clone());
             let shared = Shared { dir: dir.to_owned(), prefix, ttl_ms, sections: AtomicU64::new(0), stop, history };
             let shared = Arc::new(shared);
@@ -128,7 +128,7 @@ impl Locker {
 
     /// Asks until the client has the lock: its token. `None`: it gives up, or does not know.
     async fn wait_for(&mut self, name: &str) -> Option<u64> {
-        let end = Instant::now() + PATIENCE;
+        let end = Instant::now() + ACQUIRE_TIMEOUT;
         while Instant::now() < end && !self.shared.stop.load(Ordering::Relaxed) {
             let acquire =
                 v1::AcquireRequest { request_id: proto::request_id(), session_id: self.session, name: name.to_owned() };
@@ -145,7 +145,7 @@ impl Locker {
             if answer["token"] != 0 {
                 return answer["token"].as_u64();
             }
-            if self.shared.ttl_ms == BRIEF_MS {
+            if self.shared.ttl_ms == SHORT_SESSION_TTL_MS {
                 client.keep_alive(v1::KeepAliveRequest { session_id: session }).await.ok()?;
             }
             let validate = v1::ValidateRequest { name: name.to_owned(), token: 0 };
@@ -164,10 +164,10 @@ impl Locker {
 
     /// The section that the lock protects.
     async fn section(&mut self, name: &str, token: u64) -> Result<(), String> {
-        let silent = self.shared.ttl_ms == BRIEF_MS && self.rng.random_range(0..4) == 0;
+        let silent = self.shared.ttl_ms == SHORT_SESSION_TTL_MS && self.rng.random_range(0..4) == 0;
         let (file, fenced) = (self.shared.dir.join(name), self.shared.dir.join(format!("{name}.fenced")));
         append(&file, &format!("begin {token}"))?;
-        tokio::time::sleep(if silent { SILENCE } else { SECTION }).await;
+        tokio::time::sleep(if silent { SILENCE_DURATION } else { HOLD_DURATION }).await;
         let write = move || -> Result<&'static str, String> {
             let target = fenced_files::Target::at(&fenced).map_err(|error| error.to_string())?;
             match target.admit(token, Some(Duration::from_secs(10))) {
@@ -192,7 +192,7 @@ impl Locker {
             return;
         }
         let asked = json!({ "session": session });
-        if !doubtful && self.shared.ttl_ms != BRIEF_MS {
+        if !doubtful && self.shared.ttl_ms != SHORT_SESSION_TTL_MS {
             let release =
                 v1::ReleaseRequest { request_id: proto::request_id(), session_id: session, name: name.to_owned() };
             if self.call("release", name, asked.clone(), client.release(release), |_| Value::Null).await.is_some() {
@@ -214,7 +214,7 @@ impl Locker {
         call: impl Future<Output = Result<T, proto::Error>>,
         shown: impl Fn(&T) -> Value,
     ) -> Option<Value> {
-        let told = self.shared.ttl_ms == LASTING_MS;
+        let told = self.shared.ttl_ms == LONG_SESSION_TTL_MS;
         let add = |process: usize, kind: &str, value: Value| {
             if told {
                 self.shared.history.add(process, kind, f, name, value);
@@ -248,7 +248,7 @@ fn append(path: &Path, line: &str) -> Result<(), String> {
 
 /// What the files of a run's locks add up to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct LockStats {
     pub sections: usize,
     /// Sections of brief sessions that began while another had not ended.
     pub overlaps: usize,
@@ -261,7 +261,7 @@ pub fn judge(dir: &Path, verdict: &mut Verdict) {
     match read(dir).and_then(|files| sums(&files)) {
         Err(violation) => verdict.violations.push(violation),
         Ok(sums) => {
-            let Sums { sections, overlaps, refused } = sums;
+            let LockStats { sections, overlaps, refused } = sums;
             verdict.figure(
                 "sections under locks",
                 format!("{sections}; {overlaps} overlaps of ended sessions, {refused} late writes refused"),
@@ -286,8 +286,8 @@ fn read(dir: &Path) -> Result<BTreeMap<String, String>, String> {
     Ok(files)
 }
 
-fn sums(files: &BTreeMap<String, String>) -> Result<Sums, String> {
-    let mut sums = Sums::default();
+fn sums(files: &BTreeMap<String, String>) -> Result<LockStats, String> {
+    let mut sums = LockStats::default();
     for (name, text) in files {
         if let Some(lock) = name.strip_suffix(".fenced") {
             fenced(lock, text)?;
@@ -314,7 +314,7 @@ fn fenced(lock: &str, text: &str) -> Result<(), String> {
 }
 
 /// `lock_held`: sections of lasting sessions come one after the other, with growing tokens.
-fn sections(name: &str, text: &str, sums: &mut Sums) -> Result<(), String> {
+fn sections(name: &str, text: &str, sums: &mut LockStats) -> Result<(), String> {
     let lasting = name.starts_with("lasting");
     let (mut open, mut highest): (Vec<u64>, u64) = (Vec::new(), 0);
     for line in text.lines() {
@@ -348,14 +348,14 @@ fn sections(name: &str, text: &str, sums: &mut Sums) -> Result<(), String> {
 mod tests {
     use super::*;
 
-    fn judged(name: &str, text: &str) -> Result<Sums, String> {
+    fn judged(name: &str, text: &str) -> Result<LockStats, String> {
         sums(&BTreeMap::from([(name.to_owned(), text.to_owned())]))
     }
 
     #[test]
     fn sections_one_after_the_other_pass() {
         let sums = judged("lasting-0", "begin 3\nend 3\nbegin 5\nend 5\n").expect("right");
-        assert_eq!(sums, Sums { sections: 2, overlaps: 0, refused: 0 });
+        assert_eq!(sums, LockStats { sections: 2, overlaps: 0, refused: 0 });
     }
 
     #[test]
@@ -369,6 +369,6 @@ mod tests {
     #[test]
     fn overlaps_of_brief_sessions_are_counted() {
         let sums = judged("brief-0", "begin 3\nbegin 5\nend 5\nrefused 3\n").expect("measured");
-        assert_eq!(sums, Sums { sections: 2, overlaps: 1, refused: 1 });
+        assert_eq!(sums, LockStats { sections: 2, overlaps: 1, refused: 1 });
     }
 }

@@ -109,7 +109,7 @@ impl Model for Lock {
 
 /// The result of the search.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Searched {
+pub struct SearchResult {
     pub objects: usize,
     pub calls: usize,
     /// Objects without a verdict: the run is no evidence then.
@@ -117,8 +117,8 @@ pub struct Searched {
 }
 
 /// `clients_linearizable`, by a search for an order of all calls on each job and each lock.
-pub fn linearizable(events: &[Value]) -> Result<Searched, String> {
-    let mut searched = Searched::default();
+pub fn linearizable(events: &[Value]) -> Result<SearchResult, String> {
+    let mut searched = SearchResult::default();
     searched.search::<Job>("job", &jobs(events)?)?;
     searched.search::<Lock>("lock", &locks(events)?)?;
     Ok(searched)
@@ -126,7 +126,7 @@ pub fn linearizable(events: &[Value]) -> Result<Searched, String> {
 
 type Histories<C> = BTreeMap<String, Vec<Timed<C>>>;
 
-impl Searched {
+impl SearchResult {
     fn search<M: Model>(&mut self, what: &str, histories: &Histories<M::Call>) -> Result<(), String>
     where
         M::Call: std::fmt::Debug,
@@ -166,12 +166,12 @@ impl Searched {
 }
 
 /// A call from its first line to its last: event numbers are times, for lines are written in the order of time.
-struct Spoken<'a> {
+struct RecordedCall<'a> {
     begin: &'a Value,
     end: Option<&'a Value>,
 }
 
-impl Spoken<'_> {
+impl RecordedCall<'_> {
     fn from(&self) -> u64 {
         number(self.begin, "i")
     }
@@ -193,14 +193,14 @@ fn number(event: &Value, field: &str) -> u64 {
 }
 
 /// All calls of clients by what they do, in the order of their beginnings. A process does one thing at a time.
-fn spoken(events: &[Value]) -> Result<Vec<(&str, Spoken<'_>)>, String> {
+fn spoken(events: &[Value]) -> Result<Vec<(&str, RecordedCall<'_>)>, String> {
     let mut open: BTreeMap<u64, usize> = BTreeMap::new();
-    let mut all: Vec<(&str, Spoken<'_>)> = Vec::new();
+    let mut all: Vec<(&str, RecordedCall<'_>)> = Vec::new();
     for event in events {
         let (Some(process), Some(f)) = (event["p"].as_u64(), event["f"].as_str()) else { continue };
         if event["type"] == "invoke" {
             open.insert(process, all.len());
-            all.push((f, Spoken { begin: event, end: None }));
+            all.push((f, RecordedCall { begin: event, end: None }));
             continue;
         }
         let began = open.remove(&process).filter(|at| all[*at].0 == f);
@@ -293,7 +293,7 @@ mod tests {
     #[test]
     fn a_lock_that_is_right_has_an_order() {
         let searched = linearizable(&history(&locked())).expect("it has");
-        assert_eq!(searched, Searched { objects: 1, calls: 8, given_up: 0 });
+        assert_eq!(searched, SearchResult { objects: 1, calls: 8, given_up: 0 });
     }
 
     #[test]

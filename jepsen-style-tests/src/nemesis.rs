@@ -13,18 +13,18 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::checks::{self, Digests};
-use crate::cluster::{Cluster, SOON, Setup};
-use crate::faults::{Fault, Need, strike};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, Setup};
+use crate::faults::{Fault, Prerequisite, inject_fault};
 use crate::history::History;
 use crate::ledger::{Committed, Ledger, Sink};
 use crate::load::Ack;
 use crate::lockers::{self, Lockers};
-use crate::models::{self, Searched};
+use crate::models::{self, SearchResult};
 use crate::network::{Link, Network};
 use crate::reads;
 use crate::verdict::Verdict;
 use crate::watchers::{self, Watchers};
-use crate::work::{self, Accepted, READERS, SUBMITTERS, Work};
+use crate::work::{self, Accepted, READERS, SUBMITTERS, JobWorkload};
 
 pub(crate) const REPLICAS: usize = 3;
 /// Simulated machines, so that the real one's cores don't bound the jobs.
@@ -38,9 +38,9 @@ const DISK_MIB: u64 = 256;
 /// So few that each replica makes snapshots and purges its log within minutes.
 const SNAPSHOT_ENTRIES: &str = "500";
 /// The shortest lease, as all jobs have it; a machine that is silent this long and a margin has lost its jobs.
-pub(crate) const LEASE: Duration = Duration::from_secs(10);
+pub(crate) const LEASE_TTL: Duration = Duration::from_secs(10);
 /// After the last fault every accepted job must end within this: a lease with its margin, a run, and a busy machine.
-const DRAIN: Duration = Duration::from_secs(90);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -78,11 +78,11 @@ async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), String> {
     let env = plan.planted.iter().map(|bug| ("ARES_PLANTED".to_owned(), bug.clone())).collect();
     let disk_mib = plan.faults.iter().any(|fault| fault.strikes_disks()).then_some(DISK_MIB);
     let flags = ["--snapshot-entries", SNAPSHOT_ENTRIES].map(str::to_owned).to_vec();
-    let secure = plan.faults.iter().any(|fault| fault.is_of_secure());
+    let secure = plan.faults.iter().any(|fault| fault.needs_secure_cluster());
     if secure && plan.network.is_some() {
         return Err("a secure cluster is on loopback: leave out --pairs and the faults of the network".to_owned());
     }
-    let setup = Setup { env, flags, disk_mib, network: plan.network.clone(), secure, ..Setup::of(REPLICAS) };
+    let setup = Setup { env, flags, disk_mib, network: plan.network.clone(), secure, ..Setup::with_replicas(REPLICAS) };
     let mut cluster = Cluster::with(setup).await?;
     if plan.faults.contains(&Fault::AgentPowerCut) {
         NODES.iter().try_for_each(|name| cluster.give_disk(name, DISK_MIB))?;
@@ -95,7 +95,7 @@ async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), String> {
     let replicas: Vec<Client> = (0..REPLICAS).map(|at| cluster.client_at(at)).collect();
     let watchers = Watchers::start(&replicas, &on);
     let lockers = Lockers::start(&[cluster.client()], &plan.out.join(LOCKS), &history, LOCKERS_FROM, &on)?;
-    let work = Work::start(&cluster, &sink, history.clone(), plan.seed);
+    let work = JobWorkload::start(&cluster, &sink, history.clone(), plan.seed);
     let effects = strike_in_turns(plan, &mut cluster, &history).await;
     lockers.finish().await;
     let jobs = work.finish().await;
@@ -113,7 +113,7 @@ async fn try_run(plan: &Plan, verdict: &mut Verdict) -> Result<(), String> {
 pub fn recheck(out: &Path) -> Verdict {
     let mut verdict = Verdict::default();
     judge_history(&out.join("history.jsonl"), &mut verdict);
-    match Sink::of(out).read() {
+    match Sink::new(out).read() {
         Err(error) => verdict.empty.push(error),
         Ok(ledger) => judge_ledger(&ledger, &mut verdict),
     }
@@ -126,7 +126,7 @@ pub fn recheck(out: &Path) -> Verdict {
 fn condition(plan: &Plan, fault: Fault, rng: &mut StdRng) -> Option<(Fault, Link)> {
     let conditions: Vec<_> = Fault::all().into_iter().filter_map(|some| Some((some, some.condition()?))).collect();
     let drawn = conditions[rng.random_range(0..conditions.len())].clone();
-    (plan.pairs && fault.needs() != Some(Need::Network)).then_some(drawn)
+    (plan.pairs && fault.needs() != Some(Prerequisite::Network)).then_some(drawn)
 }
 
 // -------------------------------------------------------------------------------------------------------------- faults
@@ -160,7 +160,7 @@ async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) 
             let replicas: Vec<&str> = replicas.iter().map(String::as_str).collect();
             network.set(&replicas, &replicas, link);
         }
-        let struck = strike(cluster, fault, &mut rng).await;
+        let struck = inject_fault(cluster, fault, &mut rng).await;
         if let (Err(_), Some(network)) = (&struck, cluster.network()) {
             // What is judged yet needs whole links.
             network.heal();
@@ -172,7 +172,7 @@ async fn strike_in_turns(plan: &Plan, cluster: &mut Cluster, history: &History) 
         *strikes += 1;
         *took += u32::from(struck.took_effect);
         // Faults come one at a time: the group is whole again before the next.
-        cluster.find_leader(0, SOON).await.map_err(|error| format!("after {name}: {error}"))?;
+        cluster.find_leader(0, WAIT_TIMEOUT).await.map_err(|error| format!("after {name}: {error}"))?;
         if let Some(network) = cluster.network() {
             network.heal();
         }
@@ -237,7 +237,7 @@ fn judge_history(history: &Path, verdict: &mut Verdict) {
             match models::linearizable(&events) {
                 Err(violation) => verdict.violations.push(violation),
                 Ok(searched) => {
-                    let Searched { objects, calls, given_up } = searched;
+                    let SearchResult { objects, calls, given_up } = searched;
                     verdict.figure("orders found", format!("{calls} calls on {objects} jobs and locks"));
                     if given_up > 0 {
                         verdict.empty.push(format!("no verdict on {given_up} of {objects} jobs and locks"));
@@ -250,7 +250,7 @@ fn judge_history(history: &Path, verdict: &mut Verdict) {
 
 /// Waits for the end of all jobs; one that does not end is a violation and tells its reason.
 async fn all_end(cluster: &Cluster, jobs: &[Accepted], verdict: &mut Verdict) -> Vec<v1::Job> {
-    let deadline = Instant::now() + DRAIN;
+    let deadline = Instant::now() + DRAIN_TIMEOUT;
     let mut ended = Vec::new();
     for accepted in jobs {
         loop {
@@ -264,7 +264,7 @@ async fn all_end(cluster: &Cluster, jobs: &[Accepted], verdict: &mut Verdict) ->
                 other if Instant::now() >= deadline => {
                     verdict
                         .violations
-                        .push(format!("liveness: job {id} has not ended {DRAIN:?} after the last fault: {other:?}"));
+                        .push(format!("liveness: job {id} has not ended {DRAIN_TIMEOUT:?} after the last fault: {other:?}"));
                     return ended;
                 }
                 _ => tokio::time::sleep(Duration::from_millis(100)).await,

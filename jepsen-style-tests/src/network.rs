@@ -25,8 +25,8 @@ const HARNESS: &str = "harness";
 /// The place of the clients whose histories are judged.
 pub const CLIENTS: &str = "clients";
 /// More than this waiting on a slow link is dropped, as a router's queue does.
-const LONGEST_QUEUE: Duration = Duration::from_millis(500);
-const LARGEST_PACKET: usize = 2048;
+const MAX_QUEUE_DELAY: Duration = Duration::from_millis(500);
+const MAX_PACKET_BYTES: usize = 2048;
 
 /// What happens to the packets of one ordered pair of machines.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -49,7 +49,7 @@ impl Link {
 
 /// One machine of the network.
 #[derive(Debug)]
-struct Place {
+struct Host {
     address: Ipv4Addr,
     namespace: File,
     device: File,
@@ -65,28 +65,28 @@ struct Pair {
 }
 
 #[derive(Debug)]
-struct Late {
+struct DelayedPacket {
     due: Instant,
     number: u64,
     to: usize,
     packet: Vec<u8>,
 }
 
-impl PartialEq for Late {
+impl PartialEq for DelayedPacket {
     fn eq(&self, other: &Self) -> bool {
         self.number == other.number
     }
 }
 
-impl Eq for Late {}
+impl Eq for DelayedPacket {}
 
-impl PartialOrd for Late {
+impl PartialOrd for DelayedPacket {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for Late {
+impl Ord for DelayedPacket {
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {
         (self.due, self.number).cmp(&(other.due, other.number))
     }
@@ -94,9 +94,9 @@ impl Ord for Late {
 
 #[derive(Debug)]
 struct Switch {
-    places: Vec<Place>,
+    places: Vec<Host>,
     pairs: Mutex<BTreeMap<(usize, usize), Pair>>,
-    late: Mutex<BinaryHeap<Reverse<Late>>>,
+    late: Mutex<BinaryHeap<Reverse<DelayedPacket>>>,
     woken: Condvar,
     stop: AtomicBool,
 }
@@ -117,9 +117,9 @@ impl Network {
         let mut places = Vec::new();
         for (at, name) in names.iter().enumerate() {
             let made = if name == HARNESS {
-                Place::make(at)
+                Host::make(at)
             } else {
-                std::thread::spawn(move || Place::make(at)).join().expect("it does not panic")
+                std::thread::spawn(move || Host::make(at)).join().expect("it does not panic")
             };
             places.push(made.map_err(|error| format!("the network of {name} can't be made: {error}"))?);
         }
@@ -143,7 +143,7 @@ impl Network {
 
     /// Whether [`Network::make`] works here, and why not.
     pub fn available() -> Result<(), String> {
-        std::thread::spawn(|| Place::make(0).map(|_| ())).join().expect("it does not panic")
+        std::thread::spawn(|| Host::make(0).map(|_| ())).join().expect("it does not panic")
     }
 
     fn runtime_of_clients(&self) -> Result<Runtime, String> {
@@ -214,7 +214,7 @@ impl Drop for Network {
     }
 }
 
-impl Place {
+impl Host {
     /// Moves the calling thread into a namespace of its own that has one device, ares0, at 10.77.0.`at + 1`.
     fn make(at: usize) -> Result<Self, String> {
         // SAFETY: descriptors and memory stay shared; the network alone is parted.
@@ -260,7 +260,7 @@ impl Switch {
     fn carry_from(&self, from: usize, mut rng: StdRng) {
         let device = &self.places[from].device;
         let look = rustix::time::Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
-        let mut buffer = [0; LARGEST_PACKET];
+        let mut buffer = [0; MAX_PACKET_BYTES];
         let mut number = (from as u64) << 48;
         while !self.stop.load(Ordering::Relaxed) {
             // An interruption or a time without packets: look whether to go on.
@@ -276,7 +276,7 @@ impl Switch {
                 Fate::Now => self.deliver(to, packet),
                 Fate::Later(due) => {
                     number += 1;
-                    let late = Late { due, number, to, packet: packet.to_vec() };
+                    let late = DelayedPacket { due, number, to, packet: packet.to_vec() };
                     self.late.lock().expect("no thread panics with it").push(Reverse(late));
                     self.woken.notify_one();
                 }
@@ -340,7 +340,7 @@ impl Pair {
         let mut due = now;
         if let Some(rate) = self.link.rate {
             let start = self.busy.unwrap_or(now).max(now);
-            if start - now > LONGEST_QUEUE {
+            if start - now > MAX_QUEUE_DELAY {
                 return Fate::Lost;
             }
             due = start + Duration::from_secs_f64(bytes as f64 / f64::from(rate));

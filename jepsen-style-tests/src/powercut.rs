@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::checks::{self, Digests};
-use crate::cluster::{Cluster, SOON, Setup};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, Setup};
 use crate::load::{Ack, Load};
 use crate::verdict::Verdict;
 
@@ -17,9 +17,9 @@ const ACKS_BEFORE_A_CUT: usize = 100;
 const CLIENTS: usize = 8;
 const DISK_MIB: u64 = 512;
 /// All shutdowns begin within this time, or the replicas were not cut together.
-const TOGETHER: Duration = Duration::from_millis(50);
+const MAX_CUT_SKEW: Duration = Duration::from_millis(50);
 /// Submissions of each cut that are sent again.
-const SENT_AGAIN: usize = 20;
+const RESENT_SUBMISSIONS: usize = 20;
 
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -71,12 +71,12 @@ pub async fn run(plan: &Plan) -> Verdict {
 
 async fn start(plan: &Plan) -> Result<Cluster, String> {
     let env = plan.planted.iter().map(|bug| ("ARES_PLANTED".to_owned(), bug.clone())).collect();
-    Cluster::with(Setup { env, disk_mib: Some(DISK_MIB), ..Setup::of(plan.replicas) }).await
+    Cluster::with(Setup { env, disk_mib: Some(DISK_MIB), ..Setup::with_replicas(plan.replicas) }).await
 }
 
 /// Load, and the end of all power in the middle of it. An error means that this cut shows nothing.
 async fn one_cut(cluster: &mut Cluster, promised: &mut Promised, rng: &mut StdRng) -> Result<(), String> {
-    let (_, term) = cluster.find_leader(0, SOON).await?;
+    let (_, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     promised.term = promised.term.max(term);
     let token = checks::mint_token(&cluster.client()).await.map_err(|error| error.to_string())?;
     promised.token = promised.token.max(token);
@@ -97,8 +97,8 @@ async fn one_cut(cluster: &mut Cluster, promised: &mut Promised, rng: &mut StdRn
     }
     let acks = load.abandon().await;
     enough?;
-    if *last - *first > TOGETHER {
-        return Err(format!("the replicas were cut {:?} apart, not within {TOGETHER:?}", *last - *first));
+    if *last - *first > MAX_CUT_SKEW {
+        return Err(format!("the replicas were cut {:?} apart, not within {MAX_CUT_SKEW:?}", *last - *first));
     }
     let before = acks.into_iter().filter(|ack| ack.at < *first).collect::<Vec<_>>();
     if before.len() < ACKS_BEFORE_A_CUT {
@@ -118,11 +118,11 @@ async fn after_power_on(cluster: &mut Cluster, promised: &mut Promised) -> Resul
     }
     // Votes kept: the present leader was elected in a higher term than any that was seen, for no replica votes twice in a term.
     // A replica that refuses what it kept has lost something too.
-    let leads = cluster.find_leader(promised.term, SOON).await;
+    let leads = cluster.find_leader(promised.term, WAIT_TIMEOUT).await;
     let (_, term) = leads.map_err(|error| format!("nothing_lost: the group does not come back: {error}"))?;
     promised.term = term;
     checks::nothing_lost(cluster, &promised.acks).await?;
-    let newest = promised.acks.len().saturating_sub(SENT_AGAIN);
+    let newest = promised.acks.len().saturating_sub(RESENT_SUBMISSIONS);
     checks::request_once(&cluster.client(), &promised.acks[newest..]).await?;
     let token = checks::mint_token(&cluster.client()).await.map_err(|error| error.to_string())?;
     if token <= promised.token {

@@ -49,7 +49,7 @@ fn build() -> PathBuf {
 
 /// Where a process runs.
 #[derive(Clone, Debug, Default)]
-pub struct Place<'a> {
+pub struct ProcessContext<'a> {
     /// A machine of a network; `None`: this one.
     pub network: Option<(&'a Network, &'a str)>,
     /// Disks of other machines, which the process must not see.
@@ -65,7 +65,7 @@ pub struct Process {
 
 impl Process {
     /// Starts `ares` with the arguments; what it prints is appended to `log`.
-    pub fn start(place: &Place<'_>, args: &[&str], env: &[(String, String)], log: &Path) -> Self {
+    pub fn start(place: &ProcessContext<'_>, args: &[&str], env: &[(String, String)], log: &Path) -> Self {
         let open = || -> File { OpenOptions::new().create(true).append(true).open(log).expect("the log opens") };
         let mut command = Command::new(ares());
         command.args(args).envs(env.iter().map(|(name, value)| (name, value)));

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 /// What the reads of a history add up to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sums {
+pub struct ReadStats {
     /// Events of clients that ended well.
     pub ok: u64,
     /// Events of clients whose outcome is unknown.
@@ -20,7 +20,7 @@ pub struct Sums {
 }
 
 /// A read that is under way: what it may not miss.
-struct Open {
+struct PendingRead {
     /// The highest revision that any read had returned when this one began.
     floor: u64,
     /// The job that is looked for was acknowledged before it began.
@@ -39,9 +39,9 @@ pub fn load(history: &Path) -> Result<Vec<Value>, String> {
 /// `clients_linearizable`, as far as reads go: submissions that were acknowledged before a read began are seen by it, and
 /// no read returns a lower revision than another that had ended before it began. Also `request_once`: no two submissions
 /// are acknowledged as one job.
-pub fn in_real_time(events: &[Value]) -> Result<Sums, String> {
-    let mut sums = Sums::default();
-    let mut open: BTreeMap<u64, Open> = BTreeMap::new();
+pub fn in_real_time(events: &[Value]) -> Result<ReadStats, String> {
+    let mut sums = ReadStats::default();
+    let mut open: BTreeMap<u64, PendingRead> = BTreeMap::new();
     let (mut revision, mut jobs) = (0, BTreeSet::new());
     for event in events {
         let kind = event["type"].as_str().unwrap_or_default();
@@ -59,7 +59,7 @@ pub fn in_real_time(events: &[Value]) -> Result<Sums, String> {
             ("read", "invoke") => {
                 let job = job_of(event);
                 let acknowledged = job.is_some_and(|job| jobs.contains(&job));
-                open.insert(process, Open { floor: revision, acknowledged, line });
+                open.insert(process, PendingRead { floor: revision, acknowledged, line });
             }
             ("read", "ok") => {
                 let read = open.remove(&process).ok_or_else(|| format!("event {line} ends a read that never began"))?;
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_good_history_passes() {
-        assert_eq!(in_real_time(&good()), Ok(Sums { ok: 4, unknown: 1, reads: 3 }));
+        assert_eq!(in_real_time(&good()), Ok(ReadStats { ok: 4, unknown: 1, reads: 3 }));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use crate::checks;
-use crate::cluster::{Cluster, SOON, Setup};
+use crate::cluster::{Cluster, WAIT_TIMEOUT, Setup};
 use crate::load::submission;
 use crate::verdict::Verdict;
 
@@ -34,7 +34,7 @@ pub struct Plan {
 }
 
 /// What one sending of an id was answered.
-struct Answer {
+struct SubmitResponse {
     id: usize,
     job: u64,
     replayed: bool,
@@ -44,7 +44,7 @@ pub async fn run(plan: &Plan) -> Verdict {
     let mut verdict = Verdict::default();
     let began = Instant::now();
     let env = plan.planted.iter().map(|bug| ("ARES_PLANTED".to_owned(), bug.clone())).collect();
-    let mut cluster = match Cluster::with(Setup { env, ..Setup::of(3) }).await {
+    let mut cluster = match Cluster::with(Setup { env, ..Setup::with_replicas(3) }).await {
         Ok(cluster) => cluster,
         Err(error) => {
             verdict.empty.push(format!("the cluster did not start: {error}"));
@@ -95,7 +95,7 @@ fn sendings(plan: &Plan, rng: &mut StdRng) -> Vec<usize> {
 struct Senders {
     next: Arc<AtomicUsize>,
     count: usize,
-    clients: JoinSet<Vec<Answer>>,
+    clients: JoinSet<Vec<SubmitResponse>>,
 }
 
 impl Senders {
@@ -121,7 +121,7 @@ impl Senders {
         self.next.load(Ordering::Relaxed) >= self.count
     }
 
-    async fn finish(&mut self) -> Vec<Answer> {
+    async fn finish(&mut self) -> Vec<SubmitResponse> {
         let mut answers = Vec::new();
         while let Some(some) = self.clients.join_next().await {
             answers.extend(some.expect("no client panics"));
@@ -131,10 +131,10 @@ impl Senders {
 }
 
 /// Sends until there is an answer, as a user's script would; none within the patience of several calls shows nothing.
-async fn send(client: &Client, id: usize, request: &v1::SubmitJobRequest) -> Option<Answer> {
+async fn send(client: &Client, id: usize, request: &v1::SubmitJobRequest) -> Option<SubmitResponse> {
     for _ in 0..5 {
         if let Ok(reply) = client.submit_job(request.clone()).await {
-            return Some(Answer { id, job: reply.job_id, replayed: reply.replayed });
+            return Some(SubmitResponse { id, job: reply.job_id, replayed: reply.replayed });
         }
     }
     None
@@ -145,7 +145,7 @@ async fn kill_leaders(cluster: &mut Cluster, load: &Senders, rng: &mut StdRng) -
     let mut kills = 0;
     let mut above = 0;
     while !load.are_done() {
-        let (leader, term) = cluster.find_leader(above, SOON).await?;
+        let (leader, term) = cluster.find_leader(above, WAIT_TIMEOUT).await?;
         tokio::time::sleep(Duration::from_millis(rng.random_range(500..BETWEEN_KILLS_MS))).await;
         if load.are_done() {
             break;
@@ -156,12 +156,12 @@ async fn kill_leaders(cluster: &mut Cluster, load: &Senders, rng: &mut StdRng) -
         tokio::time::sleep(Duration::from_millis(rng.random_range(0..500))).await;
         cluster.restart_replica(leader);
     }
-    cluster.find_leader(0, SOON).await?;
+    cluster.find_leader(0, WAIT_TIMEOUT).await?;
     Ok(kills)
 }
 
 /// `request_once`: all answers to an id name one job, no two ids name the same, and all answers but one say that they repeat.
-fn one_job_an_id(plan: &Plan, answers: &[Answer]) -> Result<(), String> {
+fn one_job_an_id(plan: &Plan, answers: &[SubmitResponse]) -> Result<(), String> {
     let (mut jobs, mut ids) = (BTreeMap::new(), BTreeMap::new());
     for answer in answers {
         let job = *jobs.entry(answer.id).or_insert(answer.job);
@@ -199,8 +199,8 @@ mod tests {
     #[test]
     fn doubles_are_told() {
         let plan = Plan { ids: 2, times: 2, seed: 1, planted: None };
-        let answers = |all: &[(usize, u64, bool)]| -> Vec<Answer> {
-            all.iter().map(|&(id, job, replayed)| Answer { id, job, replayed }).collect()
+        let answers = |all: &[(usize, u64, bool)]| -> Vec<SubmitResponse> {
+            all.iter().map(|&(id, job, replayed)| SubmitResponse { id, job, replayed }).collect()
         };
         let judge = |all: &[(usize, u64, bool)]| one_job_an_id(&plan, &answers(all));
         assert_eq!(judge(&[(0, 5, false), (0, 5, true), (1, 6, true), (1, 6, true)]), Ok(()));

@@ -23,7 +23,7 @@ const SLOW_S: f64 = 1.0;
 const LATENCIES_S: (f64, f64) = (0.001, 100.0);
 
 /// A fault from its beginning to its end.
-struct Strike {
+struct FaultSpan {
     name: String,
     target: String,
     from: f64,
@@ -44,8 +44,8 @@ struct Call {
 
 /// What happened, in seconds since the run began.
 #[derive(Default)]
-struct Story {
-    strikes: Vec<Strike>,
+struct Timeline {
+    strikes: Vec<FaultSpan>,
     calls: Vec<Call>,
     /// Of each line of the history by its number, for violations that name it.
     times: BTreeMap<u64, f64>,
@@ -60,8 +60,8 @@ pub fn write(out: &Path, title: &str, verdict: &Verdict) -> Result<PathBuf, Stri
     Ok(path)
 }
 
-fn story(events: &[Value]) -> Story {
-    let mut story = Story::default();
+fn story(events: &[Value]) -> Timeline {
+    let mut story = Timeline::default();
     let mut open: BTreeMap<String, &Value> = BTreeMap::new();
     for event in events {
         let at = seconds(event);
@@ -81,7 +81,7 @@ fn story(events: &[Value]) -> Story {
             }
             None => {
                 let took_effect = event["value"]["took_effect"] == true;
-                story.strikes.push(Strike { name: f, target: text(event, "key"), from, to, took_effect });
+                story.strikes.push(FaultSpan { name: f, target: text(event, "key"), from, to, took_effect });
             }
         }
     }
@@ -96,7 +96,7 @@ fn text(event: &Value, field: &str) -> String {
     event[field].as_str().unwrap_or_default().to_owned()
 }
 
-fn page(title: &str, verdict: &Verdict, story: &Story) -> String {
+fn page(title: &str, verdict: &Verdict, story: &Timeline) -> String {
     let (word, class) = if verdict.is_valid() { ("VALID", "good") } else { ("INVALID", "bad") };
     let mut out = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{word}: {0}</title><style>{STYLE}</style>\
@@ -156,7 +156,7 @@ fn list(out: &mut String, heading: &str, class: &str, texts: &[String]) {
 }
 
 /// When the lines of the history were written that violations name: `event 12`, `events 12 to 15`.
-fn marks(verdict: &Verdict, story: &Story) -> Vec<f64> {
+fn marks(verdict: &Verdict, story: &Timeline) -> Vec<f64> {
     let mut found = Vec::new();
     for violation in &verdict.violations {
         let words: Vec<&str> = violation.split(|letter: char| !letter.is_ascii_alphanumeric()).collect();
@@ -168,12 +168,12 @@ fn marks(verdict: &Verdict, story: &Story) -> Vec<f64> {
 
 // ---------------------------------------------------------------------------------------------------------------- plots
 
-fn x(story: &Story, at: f64) -> f64 {
+fn x(story: &Timeline, at: f64) -> f64 {
     LEFT + at / story.end.max(1.0) * (WIDTH - LEFT)
 }
 
 /// A drawing of this height over the axis of time, with the faults as bands and the violations as lines behind it.
-fn drawing(story: &Story, marks: &[f64], height: f64, inside: &str) -> String {
+fn drawing(story: &Timeline, marks: &[f64], height: f64, inside: &str) -> String {
     let mut out = format!("<svg viewBox=\"0 0 {WIDTH} {}\">", height + 16.0);
     for strike in &story.strikes {
         let (from, to) = (x(story, strike.from), x(story, strike.to));
@@ -210,7 +210,7 @@ fn drawing(story: &Story, marks: &[f64], height: f64, inside: &str) -> String {
 }
 
 /// Names of faults under each other as far as they would overlap.
-fn timeline(story: &Story, marks: &[f64]) -> String {
+fn timeline(story: &Timeline, marks: &[f64]) -> String {
     let mut rows: Vec<f64> = Vec::new();
     let mut inside = String::new();
     for strike in &story.strikes {
@@ -233,11 +233,11 @@ fn timeline(story: &Story, marks: &[f64]) -> String {
 }
 
 /// Seconds of one column.
-fn bin(story: &Story) -> f64 {
+fn bin(story: &Timeline) -> f64 {
     (story.end / BINS).max(1.0)
 }
 
-fn rates(story: &Story, marks: &[f64]) -> String {
+fn rates(story: &Timeline, marks: &[f64]) -> String {
     let bin = bin(story);
     let columns = (story.end / bin) as usize + 1;
     let (mut answered, mut unknown) = (vec![0.0; columns], vec![0.0; columns]);
@@ -265,7 +265,7 @@ fn rates(story: &Story, marks: &[f64]) -> String {
     drawing(story, marks, PLOT, &inside)
 }
 
-fn latencies(story: &Story, marks: &[f64]) -> String {
+fn latencies(story: &Timeline, marks: &[f64]) -> String {
     let bin = bin(story);
     let mut columns: BTreeMap<usize, Vec<f64>> = BTreeMap::new();
     for call in story.calls.iter().filter(|call| call.kind == "ok") {
@@ -297,7 +297,7 @@ fn quantile(sorted: &[f64], share: f64) -> f64 {
     sorted[((sorted.len() as f64 * share) as usize).min(sorted.len() - 1)]
 }
 
-fn lanes(story: &Story, marks: &[f64]) -> String {
+fn lanes(story: &Timeline, marks: &[f64]) -> String {
     let mut names: BTreeMap<u64, String> = BTreeMap::new();
     for call in &story.calls {
         names.entry(call.lane).or_insert_with(|| format!("{} {}", call.lane, call.f));
@@ -331,7 +331,7 @@ fn lanes(story: &Story, marks: &[f64]) -> String {
 
 // --------------------------------------------------------------------------------------------------------------- tables
 
-fn strikes_table(story: &Story) -> String {
+fn strikes_table(story: &Timeline) -> String {
     let mut sums: BTreeMap<&str, (u32, u32, f64)> = BTreeMap::new();
     for strike in &story.strikes {
         let sum = sums.entry(&strike.name).or_default();
@@ -344,7 +344,7 @@ fn strikes_table(story: &Story) -> String {
     out + "</table>"
 }
 
-fn calls_table(story: &Story) -> String {
+fn calls_table(story: &Timeline) -> String {
     let mut sums: BTreeMap<&str, (u32, u32, u32, Vec<f64>)> = BTreeMap::new();
     for call in &story.calls {
         let sum = sums.entry(&call.f).or_default();

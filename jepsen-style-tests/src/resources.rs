@@ -10,12 +10,12 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
-use crate::cluster::{Cluster, SOON, USER, shell_job};
-use crate::faults::Struck;
+use crate::cluster::{Cluster, WAIT_TIMEOUT, USER, shell_job};
+use crate::faults::Injection;
 use crate::nemesis::REPLICAS;
 
 /// How long a squeezed replica is given to meet its limit.
-const SQUEEZED: Duration = Duration::from_secs(10);
+const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How far a wall clock leaps: within what a request id may be off, and beyond.
 const LEAPS_MS: [i64; 3] = [3_600_000, -600_000, -3_600_000];
 /// So far from the others' time a leader may write, as its clock agrees with theirs then; and some seconds for the call.
@@ -23,7 +23,7 @@ const RIGHT_MS: i64 = 40_000;
 /// Of the 1 % by which rates may differ under the timing assumption.
 const RATE_OFF: f64 = 0.009;
 /// It is measured over this time, with the sharpest of so many samples at each end.
-const RATE_MEASURED: Duration = Duration::from_secs(15);
+const RATE_MEASUREMENT_PERIOD: Duration = Duration::from_secs(15);
 const SAMPLES: usize = 30;
 /// A group without a limit says so by a number near the largest.
 const NO_LIMIT: u64 = 1 << 60;
@@ -101,20 +101,20 @@ pub fn memory_available() -> Result<(), String> {
 }
 
 /// Takes a replica's memory away until the kernel kills it or it has met its limit for a while.
-pub async fn squeeze_memory(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Struck, String> {
+pub async fn squeeze_memory(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let group = MemoryGroup::make()?;
     cluster.kill_replica(at);
     cluster.restart_replica(at);
     group.enter(cluster.replica(at).pid())?;
-    cluster.try_until("the replica answers", SOON, async |cluster| cluster.status(at).await.is_ok()).await?;
+    cluster.try_until("the replica answers", WAIT_TIMEOUT, async |cluster| cluster.status(at).await.is_ok()).await?;
     // What is cached goes first, then there is no more to give.
     let mut limit = group.usage()?;
     while group.limit(limit).is_ok() && cluster.replica_runs(at) && limit > 1 << 20 {
         limit -= limit / 16;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let end = Instant::now() + SQUEEZED;
+    let end = Instant::now() + EXHAUSTION_TIMEOUT;
     while Instant::now() < end && cluster.replica_runs(at) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -122,13 +122,13 @@ pub async fn squeeze_memory(cluster: &mut Cluster, rng: &mut StdRng) -> Result<S
     let _ = group.limit(NO_LIMIT);
     cluster.kill_replica(at);
     cluster.restart_replica(at);
-    Ok(Struck { target: format!("r{at}"), took_effect: killed || met > 0 })
+    Ok(Injection { target: format!("r{at}"), took_effect: killed || met > 0 })
 }
 
 // --------------------------------------------------------------------------------------------------------- descriptors
 
 /// Takes a replica's descriptors away for a while: it accepts no connection and opens no file. It must go on, or end with its reason.
-pub async fn exhaust_descriptors(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Struck, String> {
+pub async fn exhaust_descriptors(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let pid = cluster.replica(at).pid();
     let had = limit_descriptors(pid, Some(8))?;
@@ -139,8 +139,8 @@ pub async fn exhaust_descriptors(cluster: &mut Cluster, rng: &mut StdRng) -> Res
         limit_descriptors(pid, had)?;
     }
     cluster.revive_replica(at);
-    cluster.try_until("the replica answers again", SOON, async |cluster| cluster.status(at).await.is_ok()).await?;
-    Ok(Struck { target: format!("r{at}"), took_effect: refused })
+    cluster.try_until("the replica answers again", WAIT_TIMEOUT, async |cluster| cluster.status(at).await.is_ok()).await?;
+    Ok(Injection { target: format!("r{at}"), took_effect: refused })
 }
 
 /// What it was before.
@@ -179,7 +179,7 @@ fn other_clocks(file: &Path, all: bool) -> Result<Vec<(String, String)>, String>
 }
 
 /// The wall clock of the leader leaps by an hour, forth or back, and returns.
-pub async fn leap_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Struck, String> {
+pub async fn leap_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let leap = LEAPS_MS[rng.random_range(0..LEAPS_MS.len())];
     let file = cluster.path().join("wall-clock");
@@ -194,7 +194,7 @@ pub async fn leap_wall_clock(cluster: &mut Cluster, rng: &mut StdRng) -> Result<
     tokio::time::sleep(Duration::from_secs(2)).await;
     cluster.stop_replica(at)?;
     cluster.restart_replica(at);
-    Ok(Struck { target: format!("r{at} by {leap} ms"), took_effect })
+    Ok(Injection { target: format!("r{at} by {leap} ms"), took_effect })
 }
 
 /// Whether the leader has noticed it. A job that is submitted now is accepted, and has the time that the other replicas have.
@@ -212,18 +212,18 @@ async fn wall_clock_is_off(cluster: &Cluster, at: usize, said: usize) -> Result<
 }
 
 /// All clocks of the leader run by 0.9 % too fast or too slow: within the assumption.
-pub async fn skew_clock_rate(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Struck, String> {
+pub async fn skew_clock_rate(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let rate = if rng.random_bool(0.5) { 1.0 + RATE_OFF } else { 1.0 - RATE_OFF };
     let file = cluster.path().join("clock-rate");
     lead_with_clocks(cluster, at, &file, &format!("+0 x{rate}"), true).await?;
     let first = ClockSample::take(cluster, at).await?;
-    tokio::time::sleep(RATE_MEASURED).await;
+    tokio::time::sleep(RATE_MEASUREMENT_PERIOD).await;
     let (least, most) = first.rate_until(&ClockSample::take(cluster, at).await?);
     let took_effect = if rate > 1.0 { least > 1.0 } else { most < 1.0 };
     cluster.stop_replica(at)?;
     cluster.restart_replica(at);
-    Ok(Struck { target: format!("r{at} at {rate}, measured {least:.4} to {most:.4}"), took_effect })
+    Ok(Injection { target: format!("r{at} at {rate}, measured {least:.4} to {most:.4}"), took_effect })
 }
 
 /// Cluster time, and between which instants of this process it was that.
@@ -263,7 +263,7 @@ async fn lead_with_clocks(cluster: &mut Cluster, at: usize, file: &Path, clock: 
     write(file, clock)?;
     cluster.stop_replica(at)?;
     cluster.restart_replica_with(at, &other_clocks(file, all)?);
-    cluster.let_lead(at).await
+    cluster.transfer_leadership(at).await
 }
 
 /// Replaces a file in one step: a reader sees the old or the new text.
@@ -276,10 +276,10 @@ fn write(file: &Path, text: &str) -> Result<(), String> {
 // ---------------------------------------------------------------------------------------------------------- disk space
 
 /// The leader's disk fills: it says so and hands over; then there is space again.
-pub async fn fill_disk(cluster: &mut Cluster) -> Result<Struck, String> {
-    let (at, term) = cluster.find_leader(0, SOON).await?;
+pub async fn fill_disk(cluster: &mut Cluster) -> Result<Injection, String> {
+    let (at, term) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     cluster.disk(at).fill()?;
-    let moved = cluster.try_until("the full replica leads no more", SOON, async |cluster| {
+    let moved = cluster.try_until("the full replica leads no more", WAIT_TIMEOUT, async |cluster| {
         cluster.leader().await.is_some_and(|(leader, now)| leader != at && now > term)
     });
     let moved = moved.await;
@@ -288,9 +288,9 @@ pub async fn fill_disk(cluster: &mut Cluster) -> Result<Struck, String> {
     cluster.disk(at).empty()?;
     moved?;
     cluster.revive_replica(at);
-    let room = cluster.try_until("the replica has space again", SOON, async |cluster| {
+    let room = cluster.try_until("the replica has space again", WAIT_TIMEOUT, async |cluster| {
         cluster.status(at).await.is_ok_and(|status| !status.disk_full)
     });
     room.await?;
-    Ok(Struck { target: format!("r{at}"), took_effect: full })
+    Ok(Injection { target: format!("r{at}"), took_effect: full })
 }

@@ -9,13 +9,13 @@ use proto::{Client, v1};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::cluster::{Cluster, SOON};
-use crate::faults::{Struck, busy, comes_back, epoch};
+use crate::cluster::{Cluster, WAIT_TIMEOUT};
+use crate::faults::{Injection, busy, comes_back, epoch};
 use crate::nemesis::{GPUS, REPLICAS};
 use crate::people::{applied, caught_up, copied_follower};
 
 /// How long a rotation may take: each replica starts twice, and each agent once.
-const ROTATION: Duration = Duration::from_secs(180);
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(180);
 /// Leaders that are killed during one.
 const DEATHS: usize = 3;
 /// The person whose role changes.
@@ -23,14 +23,14 @@ const OLGA: &str = "olga";
 /// Her calls that are under way at a time.
 const CALLERS: usize = 3;
 /// For so long a replica with the former CA's key tries to take part.
-const TRIES: Duration = Duration::from_secs(3);
+const REJOIN_DURATION: Duration = Duration::from_secs(3);
 
 fn said(error: impl ToString) -> String {
     error.to_string()
 }
 
 async fn kill_leader(cluster: &mut Cluster) -> Result<(), String> {
-    let (at, _) = cluster.find_leader(0, SOON).await?;
+    let (at, _) = cluster.find_leader(0, WAIT_TIMEOUT).await?;
     cluster.kill_replica(at);
     cluster.restart_replica(at);
     Ok(())
@@ -38,7 +38,7 @@ async fn kill_leader(cluster: &mut Cluster) -> Result<(), String> {
 
 // ------------------------------------------------------------------------------------------------------------- lost keys
 
-pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Struck, String> {
+pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let at = rng.random_range(0..REPLICAS);
     let file = cluster.replica_dir(at).join("ca.key");
     let key = std::fs::read(&file).map_err(said)?;
@@ -54,10 +54,10 @@ pub async fn lose_ca_key(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Stru
     if std::fs::read(&file).map_err(said)? != key {
         return Err(format!("replica {at} has another key of the CA than before"));
     }
-    Ok(Struck { target: format!("r{at}"), took_effect: true })
+    Ok(Injection { target: format!("r{at}"), took_effect: true })
 }
 
-pub async fn lose_agent_key(cluster: &mut Cluster, name: &'static str) -> Result<Struck, String> {
+pub async fn lose_agent_key(cluster: &mut Cluster, name: &'static str) -> Result<Injection, String> {
     let node = busy(cluster, name).await;
     let (epoch, file) = (epoch(cluster, node).await?, cluster.path().join(node).join("certificate.json"));
     let before = std::fs::read(&file).map_err(said)?;
@@ -65,7 +65,7 @@ pub async fn lose_agent_key(cluster: &mut Cluster, name: &'static str) -> Result
     std::fs::remove_file(&file).map_err(said)?;
     cluster.start_agent(node, GPUS);
     comes_back(cluster, node, epoch).await.map_err(|error| format!("{error}\n{}", cluster.agent_log(node)))?;
-    Ok(Struck { target: node.to_owned(), took_effect: std::fs::read(&file).map_err(said)? != before })
+    Ok(Injection { target: node.to_owned(), took_effect: std::fs::read(&file).map_err(said)? != before })
 }
 
 // ----------------------------------------------------------------------------------------------------------------- roles
@@ -102,7 +102,7 @@ async fn set_role(admin: Client, role: &str) -> Result<(), String> {
 }
 
 /// `role_kept`: from its acknowledgement on a change of rights holds for each call, whichever replica leads.
-pub async fn change_roles(cluster: &mut Cluster) -> Result<Struck, String> {
+pub async fn change_roles(cluster: &mut Cluster) -> Result<Injection, String> {
     set_role(cluster.client(), "operator").await?;
     let (olga, token) = cluster.client_as(OLGA, "operator").await?;
     let job = cluster.submit("true", |job| job.hold = true).await;
@@ -149,7 +149,7 @@ pub async fn change_roles(cluster: &mut Cluster) -> Result<Struck, String> {
             return Err(format!("role_kept: {OLGA} was answered {:?} where {refusal:?} was due", wrong.refusal));
         }
     }
-    Ok(Struck { target: format!("{OLGA}, {} calls", calls.len()), took_effect: true })
+    Ok(Injection { target: format!("{OLGA}, {} calls", calls.len()), took_effect: true })
 }
 
 // ------------------------------------------------------------------------------------------------------------- rotations
@@ -159,7 +159,7 @@ async fn rotate(cluster: &mut Cluster, deaths: usize, rng: &mut StdRng) -> Resul
     let (former, _) = cluster.client_as(OLGA, "viewer").await?;
     let mut command = cluster.begin_rotation(rng.random_range(0..REPLICAS));
     let (began, mut killed) = (Instant::now(), 0);
-    while command.is_running() && began.elapsed() < ROTATION {
+    while command.is_running() && began.elapsed() < ROTATION_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(rng.random_range(300..3_000))).await;
         if killed < deaths && command.is_running() {
             kill_leader(cluster).await?;
@@ -171,20 +171,20 @@ async fn rotate(cluster: &mut Cluster, deaths: usize, rng: &mut StdRng) -> Resul
         return Err(format!("ares cluster rotate ended with {code}:\n{}", command.log_text()));
     }
     cluster.take_rotated_keys().await?;
-    let former = former.with_patience(proto::Patience { call: TRIES, attempt: TRIES });
+    let former = former.with_patience(proto::Patience { call: REJOIN_DURATION, attempt: REJOIN_DURATION });
     match former.list_nodes(v1::ListNodesRequest::default()).await {
         Ok(_) => Err("a token from before a rotation still opens the cluster".to_owned()),
         Err(_) => Ok(killed),
     }
 }
 
-pub async fn rotate_while_leaders_die(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Struck, String> {
+pub async fn rotate_while_leaders_die(cluster: &mut Cluster, rng: &mut StdRng) -> Result<Injection, String> {
     let killed = rotate(cluster, DEATHS, rng).await?;
-    Ok(Struck { target: format!("all machines, {killed} leaders killed"), took_effect: killed > 0 })
+    Ok(Injection { target: format!("all machines, {killed} leaders killed"), took_effect: killed > 0 })
 }
 
 /// The replica with the former CA's key learns nothing, and is replaced. The agent gets a new certificate for the new join token.
-pub async fn put_back_old_keys(cluster: &mut Cluster, node: &'static str, rng: &mut StdRng) -> Result<Struck, String> {
+pub async fn put_back_old_keys(cluster: &mut Cluster, node: &'static str, rng: &mut StdRng) -> Result<Injection, String> {
     let before = epoch(cluster, node).await?;
     cluster.kill_agent_and_shims(node);
     let agents_copy = cluster.copy_of(node, "old agent")?;
@@ -204,17 +204,17 @@ pub async fn put_back_old_keys(cluster: &mut Cluster, node: &'static str, rng: &
     cluster.kill_replica(at);
     cluster.put_back(&format!("r{at}"), &replicas_copy)?;
     cluster.restart_replica(at);
-    let serves = cluster.serves_or_ends(at, SOON).await?.is_none();
+    let serves = cluster.serves_or_ends(at, WAIT_TIMEOUT).await?.is_none();
     if serves {
-        tokio::time::sleep(TRIES).await;
+        tokio::time::sleep(REJOIN_DURATION).await;
         let has = cluster.status(at).await.map_or(0, |status| status.applied_index);
         cluster.kill_replica(at);
         if has >= rotated_at {
             return Err(format!("replica {at} has the former CA's key, and got entry {has}"));
         }
     }
-    cluster.find_leader(0, SOON).await?;
+    cluster.find_leader(0, WAIT_TIMEOUT).await?;
     cluster.remove_replica(at).await?;
     cluster.rejoin_replica(at).await?;
-    Ok(Struck { target: format!("r{at} and {node}"), took_effect: serves })
+    Ok(Injection { target: format!("r{at} and {node}"), took_effect: serves })
 }

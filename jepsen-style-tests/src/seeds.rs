@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Failures after which a run that goes on gives up.
-const FAILURES: usize = 20;
+const MAX_FAILURES: usize = 20;
 
 /// When no further seed begins.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +54,7 @@ pub fn run<R: Send>(
         for report in receive {
             failures += usize::from(failed(&report));
             add(report);
-            if failures >= FAILURES {
+            if failures >= MAX_FAILURES {
                 stop.store(true, Ordering::Relaxed);
             }
         }

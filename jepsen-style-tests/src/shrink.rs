@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The fewest faults found that still fail, with at most `left` runs; what is left of them afterwards.
-pub fn least<T: Clone>(faults: &[T], left: &mut usize, fails: impl Fn(&[T]) -> bool) -> Vec<T> {
+pub fn minimize<T: Clone>(faults: &[T], left: &mut usize, fails: impl Fn(&[T]) -> bool) -> Vec<T> {
     let mut best = faults.to_vec();
     let mut chunks = 2;
     while best.len() > 1 && *left > 0 {
@@ -77,9 +77,9 @@ mod tests {
             runs.set(runs.get() + 1);
             some.contains(&7) && some.contains(&31)
         };
-        assert_eq!(least(&faults, &mut left, fails), [7, 31]);
+        assert_eq!(minimize(&faults, &mut left, fails), [7, 31]);
         assert_eq!(runs.get() + left, 200);
         let mut few = 3;
-        assert!(least(&faults, &mut few, fails).len() > 2 && few == 0);
+        assert!(minimize(&faults, &mut few, fails).len() > 2 && few == 0);
     }
 }

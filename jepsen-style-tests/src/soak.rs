@@ -32,7 +32,7 @@ pub enum Kind {
 
 impl Kind {
     /// Most of the rounds are of the nemesis, for it has the most to combine.
-    fn of(round: u64) -> Self {
+    fn for_round(round: u64) -> Self {
         [Self::Nemesis, Self::Pairs, Self::Replays, Self::Secure, Self::Pairs, Self::PowerCuts][(round % 6) as usize]
     }
 }
@@ -73,7 +73,7 @@ pub fn run(plan: &Plan, mut round: impl FnMut(Kind, u64, &Path) -> Verdict) -> R
     }
     while run_ms(&rounds) < plan.duration.as_millis() as u64 {
         let number = rounds.last().map_or(plan.seed, |last| last.round + 1);
-        let (kind, began) = (Kind::of(number), Instant::now());
+        let (kind, began) = (Kind::for_round(number), Instant::now());
         let verdict = round(kind, number, &plan.dir.join(format!("round-{number}")));
         let ended = Round {
             round: number,

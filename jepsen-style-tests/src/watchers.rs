@@ -20,13 +20,13 @@ use crate::verdict::Verdict;
 pub const WATCHERS: usize = 2;
 const FILE: &str = "watched.json";
 /// A stream without any message for this long is taken for dead: a message about progress comes each 5 s.
-const SILENT: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the watchers may take to see what the replicas have, in the end.
-const CATCH_UP: Duration = Duration::from_secs(40);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// All changes of one revision, as they came in one message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct RevisionBatch {
     pub revision: u64,
     /// Key, and whether it is gone.
     pub keys: Vec<(String, bool)>,
@@ -34,21 +34,21 @@ pub struct Told {
 
 /// What one watcher saw, and how often it began anew.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Seen {
-    pub told: Vec<Told>,
+pub struct WatcherLog {
+    pub told: Vec<RevisionBatch>,
     pub streams: u64,
 }
 
 /// What is judged in the end: what watchers saw and replicas tell, by name, and the keys that are there with their newest revisions.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Watched {
-    seen: BTreeMap<String, Seen>,
+    seen: BTreeMap<String, WatcherLog>,
     keys: BTreeMap<String, u64>,
 }
 
 pub struct Watchers {
     stop: Arc<AtomicBool>,
-    clients: JoinSet<Seen>,
+    clients: JoinSet<WatcherLog>,
 }
 
 impl Watchers {
@@ -135,7 +135,7 @@ fn judge_all(watched: &Watched, verdict: &mut Verdict) {
 }
 
 /// Revisions grow: nothing is told twice, and nothing late.
-fn in_order(name: &str, told: &[Told]) -> Result<(), String> {
+fn in_order(name: &str, told: &[RevisionBatch]) -> Result<(), String> {
     match told.windows(2).find(|two| two[1].revision <= two[0].revision) {
         Some(two) => Err(format!("watch: {name} was told revision {} after {}", two[1].revision, two[0].revision)),
         None => Ok(()),
@@ -143,8 +143,8 @@ fn in_order(name: &str, told: &[Told]) -> Result<(), String> {
 }
 
 /// Each key that is there was told with its newest revision: reads and watches agree.
-fn saw_newest(name: &str, told: &[Told], keys: &BTreeMap<String, u64>) -> Result<(), String> {
-    let by_revision: BTreeMap<u64, &Told> = told.iter().map(|told| (told.revision, told)).collect();
+fn saw_newest(name: &str, told: &[RevisionBatch], keys: &BTreeMap<String, u64>) -> Result<(), String> {
+    let by_revision: BTreeMap<u64, &RevisionBatch> = told.iter().map(|told| (told.revision, told)).collect();
     for (key, revision) in keys {
         let told =
             by_revision.get(revision).is_some_and(|told| told.keys.iter().any(|(other, gone)| other == key && !gone));
@@ -156,11 +156,11 @@ fn saw_newest(name: &str, told: &[Told], keys: &BTreeMap<String, u64>) -> Result
 }
 
 /// Where both looked, both saw the same.
-fn same(name: &str, told: &[Told], replica: &str, truth: &[Told]) -> Result<(), String> {
+fn same(name: &str, told: &[RevisionBatch], replica: &str, truth: &[RevisionBatch]) -> Result<(), String> {
     let (Some(first), Some(last)) = (truth.first(), told.last()) else { return Ok(()) };
     // The watcher asked for everything, the replica may keep less.
     let start = first.revision;
-    let within = |told: &&Told| (start..=last.revision).contains(&told.revision);
+    let within = |told: &&RevisionBatch| (start..=last.revision).contains(&told.revision);
     let mut own = told.iter().filter(within);
     for wanted in truth.iter().filter(within) {
         match own.next() {
@@ -187,12 +187,12 @@ fn same(name: &str, told: &[Told], replica: &str, truth: &[Told]) -> Result<(), 
 }
 
 /// Watches from the first revision on, at each replica in turn, until it is told to stop and has heard for a while.
-async fn watch_on(replicas: Vec<Client>, stop: Arc<AtomicBool>) -> Seen {
-    let (mut seen, mut next, mut at) = (Seen::default(), 1, 0);
+async fn watch_on(replicas: Vec<Client>, stop: Arc<AtomicBool>) -> WatcherLog {
+    let (mut seen, mut next, mut at) = (WatcherLog::default(), 1, 0);
     let mut until = None;
     loop {
         if stop.load(Ordering::Relaxed) {
-            let end = *until.get_or_insert_with(|| Instant::now() + CATCH_UP);
+            let end = *until.get_or_insert_with(|| Instant::now() + CATCH_UP_TIMEOUT);
             if Instant::now() >= end {
                 return seen;
             }
@@ -206,10 +206,10 @@ async fn watch_on(replicas: Vec<Client>, stop: Arc<AtomicBool>) -> Seen {
         };
         seen.streams += 1;
         let mut idle = 0;
-        while let Ok(Some(Ok(reply))) = tokio::time::timeout(SILENT, stream.next()).await {
+        while let Ok(Some(Ok(reply))) = tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await {
             next = next.max(reply.revision + 1);
             idle += u32::from(reply.events.is_empty());
-            let told = told(reply);
+            let told = revision_batch(reply);
             if !told.keys.is_empty() {
                 seen.told.push(told);
             }
@@ -224,13 +224,13 @@ async fn watch_on(replicas: Vec<Client>, stop: Arc<AtomicBool>) -> Seen {
     }
 }
 
-fn told(reply: v1::WatchReply) -> Told {
+fn revision_batch(reply: v1::WatchReply) -> RevisionBatch {
     let keys = reply.events.into_iter().map(|event| (event.key, event.deleted)).collect();
-    Told { revision: reply.revision, keys }
+    RevisionBatch { revision: reply.revision, keys }
 }
 
 /// All that a replica tells, from the first revision that it keeps, up to its newest.
-async fn truth(replica: &Client) -> Result<Seen, String> {
+async fn truth(replica: &Client) -> Result<WatcherLog, String> {
     let status = replica.status(v1::StatusRequest {}).await.map_err(|error| error.to_string())?;
     let mut from = 1;
     let mut stream = loop {
@@ -243,13 +243,13 @@ async fn truth(replica: &Client) -> Result<Seen, String> {
             Err(error) => return Err(error.to_string()),
         }
     };
-    let mut seen = Seen { streams: 1, ..Seen::default() };
+    let mut seen = WatcherLog { streams: 1, ..WatcherLog::default() };
     let mut at = 0;
     while at < status.revision {
-        let reply = tokio::time::timeout(SILENT, stream.next()).await.map_err(|_| "it is silent".to_owned())?;
+        let reply = tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| "it is silent".to_owned())?;
         let reply = reply.ok_or("it ends")?.map_err(|error| error.to_string())?;
         at = reply.revision;
-        let told = told(reply);
+        let told = revision_batch(reply);
         if !told.keys.is_empty() {
             seen.told.push(told);
         }
@@ -266,14 +266,14 @@ fn floor(refusal: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn told(revision: u64, keys: &[&str]) -> Told {
-        Told { revision, keys: keys.iter().map(|key| ((*key).to_owned(), false)).collect() }
+    fn told(revision: u64, keys: &[&str]) -> RevisionBatch {
+        RevisionBatch { revision, keys: keys.iter().map(|key| ((*key).to_owned(), false)).collect() }
     }
 
-    fn judged(watcher: Vec<Told>) -> Vec<String> {
+    fn judged(watcher: Vec<RevisionBatch>) -> Vec<String> {
         let keys = BTreeMap::from([("/b".to_owned(), 3)]);
         let truth = vec![told(2, &["/a"]), told(3, &["/a", "/b"]), told(5, &["/c"]), told(6, &["/a"])];
-        let seen = |told| Seen { told, streams: 1 };
+        let seen = |told| WatcherLog { told, streams: 1 };
         let seen = BTreeMap::from([("watcher-0".to_owned(), seen(watcher)), ("replica-0".to_owned(), seen(truth))]);
         let mut verdict = Verdict::default();
         judge_all(&Watched { seen, keys }, &mut verdict);

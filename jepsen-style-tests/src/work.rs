@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use crate::cluster::{Cluster, USER, shell_job};
 use crate::history::{History, RETIRED};
-use crate::ledger::{BEAT, Sink};
+use crate::ledger::{BEAT_INTERVAL, Sink};
 use crate::load::Ack;
 use crate::network::Network;
 
@@ -22,8 +22,8 @@ use crate::network::Network;
 pub const SUBMITTERS: usize = 6;
 /// One read at a time each, of the replicas in turn.
 pub const READERS: usize = 4;
-const A_READ: Patience = Patience { call: Duration::from_secs(3), attempt: Duration::from_secs(3) };
-const BETWEEN_READS: Duration = Duration::from_millis(10);
+const READ_TIMEOUTS: Patience = Patience { call: Duration::from_secs(3), attempt: Duration::from_secs(3) };
+const READ_INTERVAL: Duration = Duration::from_millis(10);
 /// What a job needs to start and end, beside its beats: a cancel comes up to this after its last beat.
 const AROUND_THE_END_MS: u64 = 1_500;
 
@@ -31,7 +31,7 @@ const AROUND_THE_END_MS: u64 = 1_500;
 const URGENT: &str = "urgent";
 const LOW: &str = "low";
 /// Tasks of one array that run at a time.
-const AT_ONCE: u32 = 2;
+const MAX_CONCURRENT_TASKS: u32 = 2;
 
 /// Lets urgent jobs end those of low priority, at any time and as often as it comes.
 pub async fn allow_preemption(client: &Client) -> Result<(), proto::Error> {
@@ -77,13 +77,13 @@ impl Accepted {
 }
 
 /// Clients that submit jobs and wait for their ends.
-pub struct Work {
+pub struct JobWorkload {
     stop: Arc<AtomicBool>,
     accepted: Arc<Mutex<Vec<Accepted>>>,
     clients: JoinSet<()>,
 }
 
-impl Work {
+impl JobWorkload {
     pub fn start(cluster: &Cluster, sink: &Sink, history: Arc<History>, seed: u64) -> Self {
         let mut work = Self { stop: Arc::default(), accepted: Arc::default(), clients: JoinSet::new() };
         let on = cluster.network().map_or_else(tokio::runtime::Handle::current, Network::clients);
@@ -100,7 +100,7 @@ impl Work {
         for reader in 0..READERS {
             let (stop, accepted, history) = (work.stop.clone(), work.accepted.clone(), history.clone());
             let replicas: Vec<Client> =
-                (0..cluster.addresses.len()).map(|at| cluster.client_at(at).with_patience(A_READ)).collect();
+                (0..cluster.addresses.len()).map(|at| cluster.client_at(at).with_patience(READ_TIMEOUTS)).collect();
             let reader = async move {
                 let mut process = SUBMITTERS + reader;
                 for at in (reader..).take_while(|_| !stop.load(Ordering::Relaxed)) {
@@ -111,7 +111,7 @@ impl Work {
                     if !read(&replicas[replica], replica, job, process, &history).await {
                         process += RETIRED;
                     }
-                    tokio::time::sleep(BETWEEN_READS).await;
+                    tokio::time::sleep(READ_INTERVAL).await;
                 }
             };
             work.clients.spawn_on(reader, &on);
@@ -159,7 +159,7 @@ impl Submitter {
             accepted.lock().await.push(Accepted { ack, ranks, tasks: planned.tasks, cancelled });
             if planned.cancel {
                 let around = Duration::from_millis(self.rng.random_range(0..AROUND_THE_END_MS));
-                tokio::time::sleep(BEAT * planned.beats + around).await;
+                tokio::time::sleep(BEAT_INTERVAL * planned.beats + around).await;
                 if !self.cancel(job).await {
                     self.process += RETIRED;
                 }
@@ -191,7 +191,7 @@ impl Submitter {
         let Planned { class, tasks, nodes, ranks_per_node, gpus_per_rank, .. } = *planned;
         job.priority_class = class.to_owned();
         job.array = (tasks > 0)
-            .then(|| v1::Array { ranges: vec![v1::IndexRange { first: 0, last: tasks - 1 }], throttle: AT_ONCE });
+            .then(|| v1::Array { ranges: vec![v1::IndexRange { first: 0, last: tasks - 1 }], throttle: MAX_CONCURRENT_TASKS });
         // What machines have beside their GPUs is shared by jobs without any.
         let (cores_per_rank, mem_mib_per_rank) = (1, 64);
         job.shape = Some(v1::Shape {

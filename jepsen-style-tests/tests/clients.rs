@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use jepsen_style_tests::cluster::{Cluster, SOON, block_on};
+use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
 use jepsen_style_tests::load::Load;
 use jepsen_style_tests::process::ares;
 use proto::v1;
@@ -24,13 +24,13 @@ fn a_watch_goes_on_over_killed_leaders_without_a_gap_or_a_repeat() {
             .expect("it starts");
         let load = Load::start(&cluster.client(), 4);
         for _ in 0..3 {
-            load.more(60, SOON).await.expect("it goes on");
+            load.more(60, WAIT_TIMEOUT).await.expect("it goes on");
             let (leader, term) = cluster.wait_for_leader().await;
             cluster.kill_replica(leader);
-            cluster.find_leader(term, SOON).await.expect("another leads");
+            cluster.find_leader(term, WAIT_TIMEOUT).await.expect("another leads");
             cluster.restart_replica(leader);
         }
-        load.more(60, SOON).await.expect("it goes on");
+        load.more(60, WAIT_TIMEOUT).await.expect("it goes on");
         let acks = load.finish().await;
         let last = acks.iter().map(|ack| ack.job_id).max().expect("some");
         let seen = || {
@@ -42,7 +42,7 @@ fn a_watch_goes_on_over_killed_leaders_without_a_gap_or_a_repeat() {
             text.lines().filter_map(event).collect::<Vec<_>>()
         };
         let arrived =
-            cluster.try_until("the last job is seen", SOON, async |_| seen().iter().any(|(job, _)| *job == last));
+            cluster.try_until("the last job is seen", WAIT_TIMEOUT, async |_| seen().iter().any(|(job, _)| *job == last));
         let arrived = arrived.await;
         watch.kill().expect("killed");
         watch.wait().expect("ended");
@@ -77,7 +77,7 @@ fn a_lock_goes_to_the_next_waiter_when_its_session_ends_and_the_old_token_is_no_
         // A leader change is no end of a session that is kept alive.
         let (leader, term) = cluster.wait_for_leader().await;
         cluster.kill_replica(leader);
-        cluster.find_leader(term, SOON).await.expect("another leads");
+        cluster.find_leader(term, WAIT_TIMEOUT).await.expect("another leads");
         client.keep_alive(v1::KeepAliveRequest { session_id: first }).await.expect("it lives on");
         assert!(client.validate(validate(held.token)).await.expect("answered").held);
 

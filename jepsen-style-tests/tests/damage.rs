@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use jepsen_style_tests::checks::{self, Digests};
-use jepsen_style_tests::cluster::{Cluster, SOON, Setup, block_on};
+use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, Setup, block_on};
 use jepsen_style_tests::disk::Disk;
 use jepsen_style_tests::load::Load;
 use proto::{Patience, v1};
@@ -29,7 +29,7 @@ fn a_flipped_byte_in_the_log_stops_that_replica_with_file_and_offset_and_the_oth
     block_on(async {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(&cluster.client(), 4);
-        load.more(200, SOON).await.expect("it runs");
+        load.more(200, WAIT_TIMEOUT).await.expect("it runs");
         let (leader, _) = cluster.wait_for_leader().await;
         cluster.kill_replica(leader);
         // In the middle of what was durable: an entry that this replica acknowledged.
@@ -47,7 +47,7 @@ fn a_flipped_byte_in_the_log_stops_that_replica_with_file_and_offset_and_the_oth
         let name = segment.file_name().and_then(|name| name.to_str()).expect("a name");
         assert!(code == 1 && said.contains(name) && said.contains("offset"), "{said}");
         assert_eq!(fs::read(&segment).expect("read")[end / 2], bytes[end / 2] ^ 0x10, "the files are as they were");
-        load.more(50, SOON).await.expect("the others go on");
+        load.more(50, WAIT_TIMEOUT).await.expect("the others go on");
         let acks = load.finish().await;
         checks::nothing_lost(&cluster, &acks).await.expect("nothing is lost");
     });
@@ -58,7 +58,7 @@ fn a_damaged_image_is_moved_aside_and_built_again() {
     block_on(async {
         let mut cluster = Cluster::start(1).await;
         let load = Load::start(&cluster.client(), 4);
-        load.more(300, SOON).await.expect("it runs");
+        load.more(300, WAIT_TIMEOUT).await.expect("it runs");
         let acks = load.finish().await;
         assert_eq!(cluster.stop_replica(0).expect("it ends"), 0);
         let dir = cluster.replica_dir(0);
@@ -93,16 +93,16 @@ fn a_full_disk_acknowledges_nothing_hands_over_and_resumes_when_there_is_space()
         return;
     }
     block_on(async {
-        let setup = Setup { disk_mib: Some(128), ..Setup::of(3) };
+        let setup = Setup { disk_mib: Some(128), ..Setup::with_replicas(3) };
         let mut cluster = Cluster::with(setup).await.expect("it starts");
         let (leader, term) = cluster.wait_for_leader().await;
         let load = Load::start(&cluster.client(), 4);
-        load.more(50, SOON).await.expect("it begins");
+        load.more(50, WAIT_TIMEOUT).await.expect("it begins");
 
         cluster.disk(leader).fill().expect("filled");
-        let (next, _) = cluster.find_leader(term, SOON).await.expect("leadership moves");
+        let (next, _) = cluster.find_leader(term, WAIT_TIMEOUT).await.expect("leadership moves");
         assert_ne!(next, leader, "a full replica does not lead");
-        load.more(50, SOON).await.expect("the others go on");
+        load.more(50, WAIT_TIMEOUT).await.expect("the others go on");
         let full = cluster.status(leader).await.expect("it answers");
         assert!(full.disk_full, "it says so: {full:?}");
         let jobs = v1::ListJobsRequest { limit: 1, read: v1::ReadMode::Stale as i32, ..Default::default() };
@@ -132,7 +132,7 @@ fn a_full_disk_acknowledges_nothing_hands_over_and_resumes_when_there_is_space()
             cluster.client_at(at).list_jobs(jobs).await.expect("reads go on");
             cluster.disk(at).empty().expect("emptied");
         }
-        load.more(50, SOON).await.expect("it resumes by itself");
+        load.more(50, WAIT_TIMEOUT).await.expect("it resumes by itself");
         let acks = load.finish().await;
         cluster
             .until("no disk is full", async |cluster| {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use jepsen_style_tests::cluster::{Cluster, SOON, block_on};
+use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
 use jepsen_style_tests::fleet::Fleet;
 use proto::v1;
 
@@ -30,7 +30,7 @@ fn a_fleet_keeps_its_leases_when_the_leader_is_killed() {
         assert_eq!(cluster.job(id).await.token, running.token);
 
         cluster.cancel(id).await;
-        cluster.job_ended(id, SOON).await;
+        cluster.job_ended(id, WAIT_TIMEOUT).await;
         cluster.until("all parts were stopped", async |_| fleet.census().running == 0).await;
     });
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use jepsen_style_tests::cluster::{Cluster, SOON, block_on};
+use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
 use jepsen_style_tests::disk::{Disk, own_mounts};
 use proto::v1;
 use rustix::process::Signal;
@@ -55,7 +55,7 @@ fn the_leader_is_killed_during_the_digits_gang_which_ends_once_in_attempt_1() {
 
         let (leader, term) = cluster.wait_for_leader().await;
         cluster.kill_replica(leader);
-        cluster.find_leader(term, SOON).await.expect("another leads");
+        cluster.find_leader(term, WAIT_TIMEOUT).await.expect("another leads");
         let job = cluster.job_ended(id, Duration::from_secs(240)).await;
         let committed = job.result.expect("it has ended");
         assert_eq!((committed.outcome.as_str(), committed.attempt), ("SUCCEEDED", 1), "{:?}", job.attempts);
@@ -144,7 +144,7 @@ fn an_agent_stopped_past_its_lease_loses_its_job_and_its_late_report_is_refused(
             "the late report changed it"
         );
         cluster.cancel(id).await;
-        let job = cluster.job_ended(id, SOON).await;
+        let job = cluster.job_ended(id, WAIT_TIMEOUT).await;
         assert_eq!(job.result.expect("it has ended").outcome, "CANCELLED");
     });
 }
@@ -167,7 +167,7 @@ fn each_task_of_an_array_runs_once_while_the_leader_is_killed_and_a_cancel_ends_
         cluster.job_running(id + 4).await;
         let (leader, term) = cluster.wait_for_leader().await;
         cluster.kill_replica(leader);
-        cluster.find_leader(term, SOON).await.expect("another leads");
+        cluster.find_leader(term, WAIT_TIMEOUT).await.expect("another leads");
         let job = cluster.job_ended(id, Duration::from_secs(60)).await;
         assert_eq!(job.state, "FAILED", "task 9 did");
         let progress = job.array.expect("an array");
@@ -207,7 +207,7 @@ fn a_cancelled_job_is_dead_with_all_its_children() {
         cluster.job_running(id).await;
         cluster.until("the child wrote its pid", async |_| file.is_file()).await;
         cluster.cancel(id).await;
-        let job = cluster.job_ended(id, SOON).await;
+        let job = cluster.job_ended(id, WAIT_TIMEOUT).await;
         assert_eq!(job.result.expect("it has ended").outcome, "CANCELLED");
         assert!(cluster.shims("n1").is_empty(), "its shim is gone");
     });

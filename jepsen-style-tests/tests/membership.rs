@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use jepsen_style_tests::checks::{self, Digests};
-use jepsen_style_tests::cluster::{Cluster, SOON, Setup, USER, block_on, shell_job};
+use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, Setup, USER, block_on, shell_job};
 use jepsen_style_tests::load::Load;
 use jepsen_style_tests::network::{Link, Network};
 use jepsen_style_tests::process;
@@ -13,7 +13,7 @@ use rand::distr::{Alphanumeric, SampleString};
 fn server(dir: &std::path::Path, flags: &[&str]) -> (i32, String) {
     let dir = dir.to_str().expect("a plain path");
     let listen = ["--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0"];
-    let output = process::run(&[&["server", "--dir", dir], &listen[..], flags].concat(), SOON);
+    let output = process::run(&[&["server", "--dir", dir], &listen[..], flags].concat(), WAIT_TIMEOUT);
     (output.status.code().unwrap_or(-1), String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
@@ -21,7 +21,7 @@ fn server(dir: &std::path::Path, flags: &[&str]) -> (i32, String) {
 fn a_replica_behind_a_purged_log_catches_up_by_snapshot() {
     block_on(async {
         let flags = ["--snapshot-entries", "60"].map(str::to_owned).to_vec();
-        let mut cluster = Cluster::with(Setup { flags, ..Setup::of(3) }).await.expect("it starts");
+        let mut cluster = Cluster::with(Setup { flags, ..Setup::with_replicas(3) }).await.expect("it starts");
         let (leader, _) = cluster.wait_for_leader().await;
         let behind = (leader + 1) % 3;
         let had = cluster.status(behind).await.expect("it answers").last_log_index;
@@ -34,7 +34,7 @@ fn a_replica_behind_a_purged_log_catches_up_by_snapshot() {
             })
             .await;
         cluster.restart_replica(behind);
-        load.more(50, SOON).await.expect("it goes on");
+        load.more(50, WAIT_TIMEOUT).await.expect("it goes on");
         let acks = load.finish().await;
         cluster
             .until("it has a snapshot, and all that came after it", async |cluster| {
@@ -71,7 +71,7 @@ fn a_removal_that_would_lose_the_quorum_is_refused_and_another_is_made() {
             })
             .await;
         let load = Load::start(&cluster.client(), 2);
-        load.more(10, SOON).await.expect("two go on");
+        load.more(10, WAIT_TIMEOUT).await.expect("two go on");
         checks::nothing_lost(&cluster, &load.finish().await).await.expect("nothing is lost");
 
         let (code, _, error) = cluster.ares(&["cluster", "remove", "12345"]);
@@ -105,7 +105,7 @@ fn a_group_is_founded_once_and_another_groups_directory_is_refused() {
         let other = Cluster::start(1).await;
         let dir = cluster.replica_dir(0);
         let load = Load::start(&cluster.client(), 1);
-        load.more(5, SOON).await.expect("it runs");
+        load.more(5, WAIT_TIMEOUT).await.expect("it runs");
         let acks = load.finish().await;
 
         let (code, error) = server(&dir, &["--bootstrap"]);
@@ -165,7 +165,7 @@ fn a_replica_joins_over_64_kib_a_second() {
     // Before this test makes threads that must be on it.
     let network = Network::make(&replicas, 1).expect("a network");
     block_on(async {
-        let setup = Setup { network: Some(network.clone()), ..Setup::of(replicas.len()) };
+        let setup = Setup { network: Some(network.clone()), ..Setup::with_replicas(replicas.len()) };
         let mut cluster = Cluster::with(setup).await.expect("a cluster");
         for _ in 0..JOBS {
             // What can't be made smaller on its way.

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use jepsen_style_tests::checks::{self, Digests};
-use jepsen_style_tests::cluster::{Cluster, SOON, block_on};
+use jepsen_style_tests::cluster::{Cluster, WAIT_TIMEOUT, block_on};
 use jepsen_style_tests::load::{Ack, Load};
 use proto::v1;
 
 /// Between two progress looks of a load, on a busy machine.
-const PROGRESS: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn nothing_lost_and_equal(cluster: &Cluster, acks: &[Ack]) {
     checks::nothing_lost(cluster, acks).await.expect("nothing is lost");
@@ -32,7 +32,7 @@ fn a_random_replica_is_killed_25_times_under_load_and_no_acknowledged_job_is_los
             cluster.kill_replica(victim);
             tokio::time::sleep(Duration::from_millis(choice >> 55)).await;
             cluster.restart_replica(victim);
-            let went_on = load.more(20, PROGRESS).await;
+            let went_on = load.more(20, PROGRESS_TIMEOUT).await;
             went_on.unwrap_or_else(|error| panic!("after round {round}: {error}\n{}", cluster.replica_log(victim)));
         }
         let acks = load.finish().await;
@@ -47,11 +47,11 @@ fn all_replicas_are_killed_at_once_under_load_and_resume_by_themselves() {
         let mut cluster = Cluster::start(3).await;
         let load = Load::start(&cluster.client(), 8);
         for _ in 0..3 {
-            load.more(100, PROGRESS).await.expect("it goes on");
+            load.more(100, PROGRESS_TIMEOUT).await.expect("it goes on");
             let (_, term) = cluster.wait_for_leader().await;
             (0..3).for_each(|at| cluster.kill_replica(at));
             (0..3).for_each(|at| cluster.restart_replica(at));
-            cluster.find_leader(term, SOON).await.expect("they resume");
+            cluster.find_leader(term, WAIT_TIMEOUT).await.expect("they resume");
         }
         let acks = load.finish().await;
         nothing_lost_and_equal(&cluster, &acks).await;
@@ -65,12 +65,12 @@ fn a_stopped_leader_hands_over_without_a_long_gap_and_exits_0() {
         let mut cluster = Cluster::start(3).await;
         let (leader, term) = cluster.wait_for_leader().await;
         let load = Load::start(&cluster.client(), 4);
-        load.more(50, PROGRESS).await.expect("it begins");
+        load.more(50, PROGRESS_TIMEOUT).await.expect("it begins");
         let stopped = Instant::now();
         assert_eq!(cluster.stop_replica(leader).expect("it ends"), 0);
-        let (next, _) = cluster.find_leader(term, SOON).await.expect("another leads");
+        let (next, _) = cluster.find_leader(term, WAIT_TIMEOUT).await.expect("another leads");
         assert_ne!(next, leader);
-        load.more(50, PROGRESS).await.expect("it goes on");
+        load.more(50, PROGRESS_TIMEOUT).await.expect("it goes on");
         let acks = load.finish().await;
         let gap = longest_gap(&acks, stopped);
         println!("longest pause between acknowledgements after SIGTERM: {gap:?}");

@@ -12,7 +12,7 @@ use jepsen_style_tests::sim::sometimes::{KEY_REFUSED, NAME_FREED, NAME_KEPT, ROL
 const SEEDS: [u64; 2] = [1, 17];
 
 fn hash_of(seed: u64) -> u64 {
-    let setup = Setup::of(seed, None);
+    let setup = Setup::from_seed(seed, None);
     sim::run(&setup, &sim::faults_of(&setup, &[]), false).hash
 }
 
@@ -56,7 +56,7 @@ fn a_secure_cluster_keeps_roles_and_keys_through_its_faults() {
     let mut missing = vec![ROLE_GAINED, ROLE_LOST, NAME_KEPT, NAME_FREED, KEY_REFUSED, ROTATED];
     let mut idle = kinds.to_vec();
     for seed in 1..=10 {
-        let setup = Setup { jobs: 60, ..Setup::of(seed, Some(60)) };
+        let setup = Setup { jobs: 60, ..Setup::from_seed(seed, Some(60)) };
         let report = sim::run(&setup, &sim::faults_of(&setup, &kinds), false);
         assert_eq!(report.failure, None, "seed {seed}\n{}", report.tail);
         missing.retain(|what| !report.sometimes.0.contains_key(*what));

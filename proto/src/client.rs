@@ -73,19 +73,19 @@ struct Shared {
     /// Called when the cluster's members change. `None`: the client asks only the given replicas and the leaders that
     /// they name.
     keep: Option<Keep>,
-    known: Mutex<Known>,
+    known: Mutex<ClientState>,
 }
 
 /// Stores the members of the cluster for the next client.
 pub type Keep = Box<dyn Fn(&Members) + Send + Sync>;
 
 /// For this long a silent address is asked after all others.
-const SILENT_FOR: Duration = Duration::from_secs(30);
+const SILENT_ADDRESS_TTL: Duration = Duration::from_secs(30);
 /// After this long a client tries an unreachable leader again; until then other replicas forward its calls.
-const UNREACHED_FOR: Duration = Duration::from_secs(300);
+const LEADER_RETRY_DELAY: Duration = Duration::from_secs(300);
 
 #[derive(Default)]
-struct Known {
+struct ClientState {
     identity: Identity,
     channels: BTreeMap<(String, Role), Channel>,
     leader: Option<String>,
@@ -115,7 +115,7 @@ impl Client {
     }
 
     fn with(servers: Vec<String>, identity: Identity, members: Option<Members>, keep: Option<Keep>) -> Self {
-        let known = Known { identity, members, ..Known::default() };
+        let known = ClientState { identity, members, ..ClientState::default() };
         let shared = Shared { servers, keep, known: Mutex::new(known) };
         Self {
             shared: Arc::new(shared),
@@ -187,7 +187,7 @@ impl Client {
             return;
         }
         let named = answer.get(CA).and_then(|ca| ca.to_str().ok()?.parse::<Ca>().ok());
-        let Some(tls) = named.and_then(|ca| Tls::of_client(ca).ok()) else { return };
+        let Some(tls) = named.and_then(|ca| Tls::for_client(ca).ok()) else { return };
         known.identity.tls = Some(tls);
         known.channels.retain(|(to, _), _| to == addr);
     }
@@ -206,7 +206,7 @@ impl Client {
     pub fn shut_out(&self, replicas: &[Bytes]) {
         let mut known = self.known();
         let Some(tls) = known.identity.tls.clone().filter(|_| !replicas.is_empty()) else { return };
-        if tls.shut_out(replicas.iter().filter_map(|key| <[u8; 32]>::try_from(key.as_ref()).ok())) {
+        if tls.revoke_replicas(replicas.iter().filter_map(|key| <[u8; 32]>::try_from(key.as_ref()).ok())) {
             // New connections show whom they reach.
             known.channels.clear();
         }
@@ -315,11 +315,11 @@ impl Client {
 
     /// Whether the known cluster answers at another given address.
     async fn lives_beside(&self, stranger: &str) -> bool {
-        const PATIENCE: Duration = Duration::from_secs(1);
+        const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
         for server in self.shared.servers.iter().filter(|server| *server != stranger) {
             let Ok(transport) = self.transport_to(server, Role::Replica, (false, None), true) else { continue };
             let mut replica = v1::cluster_client::ClusterClient::new(transport);
-            if matches!(tokio::time::timeout(PATIENCE, replica.status(v1::StatusRequest {})).await, Ok(Ok(_))) {
+            if matches!(tokio::time::timeout(PROBE_TIMEOUT, replica.status(v1::StatusRequest {})).await, Ok(Ok(_))) {
                 return true;
             }
         }
@@ -329,13 +329,13 @@ impl Client {
     /// Whether calls should ask followers to forward them to the leader.
     fn needs_relay(&self) -> bool {
         let mut known = self.known();
-        known.unreached.take_if(|(_, since)| since.elapsed() >= UNREACHED_FOR);
+        known.unreached.take_if(|(_, since)| since.elapsed() >= LEADER_RETRY_DELAY);
         known.unreached.is_some()
     }
 
     fn silent(&self) -> Vec<String> {
         let mut known = self.known();
-        known.silent.retain(|_, since| since.elapsed() < SILENT_FOR);
+        known.silent.retain(|_, since| since.elapsed() < SILENT_ADDRESS_TTL);
         known.silent.keys().cloned().collect()
     }
 
@@ -360,7 +360,7 @@ impl Client {
         }
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, Known> {
+    fn known(&self) -> std::sync::MutexGuard<'_, ClientState> {
         self.shared.known.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }

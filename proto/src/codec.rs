@@ -9,9 +9,9 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
-const BUFFER: usize = 1 << 10;
+const BUFFER_BYTES: usize = 1 << 10;
 /// A stream passes on its messages when no other one is ready, or at this many bytes; as in tonic.
-const AT_ONCE: usize = 32 << 10;
+const YIELD_THRESHOLD_BYTES: usize = 32 << 10;
 
 pub struct Codec<Sent, Heard>(PhantomData<(Sent, Heard)>);
 
@@ -37,7 +37,7 @@ impl<Sent: Message + 'static, Heard: Message + Default + 'static> tonic::codec::
 }
 
 fn buffers() -> BufferSettings {
-    BufferSettings::new(BUFFER, AT_ONCE)
+    BufferSettings::new(BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
 }
 
 pub fn decoder<M>() -> ProstDecoder<M> {

@@ -44,17 +44,17 @@ pub fn retry_later(reason: Reason, message: impl Into<String>, after: Duration) 
 }
 
 /// Most field errors in one refusal, and most characters of each: a status travels in headers, whose size is limited.
-const FIELDS: usize = 16;
-const FIELD_CHARS: usize = 256;
+const MAX_FIELD_ERRORS: usize = 16;
+const MAX_FIELD_CHARS: usize = 256;
 
 /// All field errors of a request at once: (field, what is wrong with its value and which limit holds). Longer lists and
 /// texts are cut.
 pub fn invalid_fields(fields: &[(String, String)]) -> Status {
-    let short = |text: &String| text.chars().take(FIELD_CHARS).collect::<String>();
+    let short = |text: &String| text.chars().take(MAX_FIELD_CHARS).collect::<String>();
     let mut shown: Vec<(String, String)> =
-        fields.iter().take(FIELDS).map(|(field, what)| (short(field), short(what))).collect();
-    if fields.len() > FIELDS {
-        shown.push(("...".to_owned(), format!("and {} more", fields.len() - FIELDS)));
+        fields.iter().take(MAX_FIELD_ERRORS).map(|(field, what)| (short(field), short(what))).collect();
+    if fields.len() > MAX_FIELD_ERRORS {
+        shown.push(("...".to_owned(), format!("and {} more", fields.len() - MAX_FIELD_ERRORS)));
     }
     let fields = shown.as_slice();
     let mut details = details(reason::INVALID_ARGUMENT, HashMap::new());

@@ -1,18 +1,18 @@
 //! Names of container images, such as `debian:12` and `nvcr.io/nvidia/pytorch:24.07-py3`.
 
 /// Longest name, in bytes.
-const BYTES: usize = 512;
+const MAX_NAME_BYTES: usize = 512;
 /// Longest tag, in bytes.
-const TAG_BYTES: usize = 128;
+const MAX_TAG_BYTES: usize = 128;
 /// Fewest hexadecimal digits of a digest.
-const DIGEST_DIGITS: usize = 32;
+const MIN_DIGEST_DIGITS: usize = 32;
 
 /// Why a name is not a reference to an image in a registry: `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`.
 ///
 /// Give container engines only the [`full`] name: they would read `dir:x` as a local path.
 pub fn fault(image: &str) -> Option<String> {
-    if image.len() > BYTES {
-        return Some(format!("{} bytes, the limit is {BYTES}", image.len()));
+    if image.len() > MAX_NAME_BYTES {
+        return Some(format!("{} bytes, the limit is {MAX_NAME_BYTES}", image.len()));
     }
     let looks_like_path = image.contains(":/") && !image.contains("://");
     let what =
@@ -39,13 +39,13 @@ fn is_path_component(text: &str) -> bool {
 fn is_tag(text: &str) -> bool {
     consists_of(text, |c| c.is_ascii_alphanumeric() || "_.-".contains(c))
         && !text.starts_with(['.', '-'])
-        && text.len() <= TAG_BYTES
+        && text.len() <= MAX_TAG_BYTES
 }
 
 fn is_digest(text: &str) -> bool {
     text.split_once(':').is_some_and(|(algorithm, hex)| {
         consists_of(algorithm, is_lower_or_digit)
-            && hex.len() >= DIGEST_DIGITS
+            && hex.len() >= MIN_DIGEST_DIGITS
             && consists_of(hex, |c| c.is_ascii_hexdigit())
     })
 }
@@ -98,7 +98,7 @@ mod tests {
         for image in paths.into_iter().chain(malformed) {
             assert!(fault(image).is_some(), "{image}");
         }
-        assert!(fault(&"a".repeat(BYTES + 1)).is_some());
+        assert!(fault(&"a".repeat(MAX_NAME_BYTES + 1)).is_some());
     }
 
     #[test]

@@ -9,7 +9,7 @@ use tonic::metadata::MetadataMap;
 /// Metadata of every answer of a replica: [`Members`] as text.
 pub const MEMBERS: &str = "ares-members";
 /// Longer lists are refused as malformed.
-const MOST: usize = 64;
+const MAX_MEMBERS: usize = 64;
 
 /// `CLUSTER GENERATION.INDEX HOST:PORT,HOST:PORT`
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,7 +51,7 @@ impl FromStr for Members {
         let age = (generation.parse().map_err(|_| ())?, index.parse().map_err(|_| ())?);
         let servers: Vec<String> = servers.split(',').map(str::to_owned).collect();
         let is_address = |server: &String| server.rsplit_once(':').is_some_and(|(host, _)| !host.is_empty());
-        if cluster.is_empty() || servers.len() > MOST || !servers.iter().all(is_address) {
+        if cluster.is_empty() || servers.len() > MAX_MEMBERS || !servers.iter().all(is_address) {
             return Err(());
         }
         Ok(Self { cluster: cluster.to_owned(), age, servers })

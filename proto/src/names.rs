@@ -23,25 +23,25 @@ use tower::Service;
 use crate::interfaces;
 
 /// How long a caller waits for a new answer when an older one is known.
-const PATIENCE: Duration = Duration::from_millis(100);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(100);
 /// Once an address was silent for this long, the next one is tried as well (RFC 8305).
 pub const NEXT: Duration = Duration::from_millis(250);
 
-static KNOWN: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
+static CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
 
-type Answer = Option<Result<Vec<IpAddr>, String>>;
+type LookupResult = Option<Result<Vec<IpAddr>, String>>;
 
 #[derive(Default)]
-struct Known {
+struct CacheEntry {
     addrs: Vec<IpAddr>,
     /// The address of the last connection that succeeded.
     worked: Option<IpAddr>,
     /// The look-up under way.
-    asked: Option<watch::Receiver<Answer>>,
+    asked: Option<watch::Receiver<LookupResult>>,
 }
 
-fn known() -> MutexGuard<'static, BTreeMap<String, Known>> {
-    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+fn known() -> MutexGuard<'static, BTreeMap<String, CacheEntry>> {
+    CACHE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The resolver for HTTP connectors.
@@ -239,7 +239,7 @@ where
     let answer = async { asked.wait_for(Option::is_some).await.ok().and_then(|answer| answer.clone()) };
     let answer = match before.is_empty() {
         true => answer.await,
-        false => tokio::time::timeout(PATIENCE, answer).await.unwrap_or_default(),
+        false => tokio::time::timeout(REFRESH_TIMEOUT, answer).await.unwrap_or_default(),
     };
     let mut addrs = match answer {
         Some(Ok(addrs)) => addrs,
@@ -256,7 +256,7 @@ where
 fn begin(
     name: &str,
     answer: impl Future<Output = io::Result<Vec<IpAddr>>> + Send + 'static,
-) -> watch::Receiver<Answer> {
+) -> watch::Receiver<LookupResult> {
     let (tell, asked) = watch::channel(None);
     let name = name.to_owned();
     tokio::spawn(async move {

@@ -9,7 +9,7 @@ use crate::rpc::methods;
 use crate::v1;
 
 /// Machines per page: the largest take some kilobytes each.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 
 impl Client {
     /// All machines, or the one page that the request names.
@@ -18,7 +18,7 @@ impl Client {
         if request.limit > 0 {
             return self.page_of_nodes(&request).await;
         }
-        request.limit = PAGE;
+        request.limit = PAGE_SIZE;
         let mut all = self.page_of_nodes(&request).await?;
         while !all.next_page.is_empty() {
             request.page = std::mem::take(&mut all.next_page);

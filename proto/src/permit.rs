@@ -10,7 +10,7 @@ use trust::{Ca, Certificate, Role, TlsError, is_signed};
 use crate::v1::{Permit, PermitTerms};
 
 /// How long a permit holds, in ms.
-const HOLDS_MS: i64 = 10 * 60_000;
+const PERMIT_TTL_MS: i64 = 10 * 60_000;
 
 /// What the replica signs. Its key signs other things, too.
 fn message(terms: &[u8]) -> Vec<u8> {
@@ -35,9 +35,9 @@ impl Permit {
         if !terms.tokens.contains(&token) {
             return Err("the permit is for another job");
         }
-        let left_ms = terms.given_unix_ms.saturating_add(HOLDS_MS).saturating_sub(now_unix_ms);
+        let left_ms = terms.given_unix_ms.saturating_add(PERMIT_TTL_MS).saturating_sub(now_unix_ms);
         // The replica's clock may be ahead. One that was set back since prolongs no permit for long.
-        if !(1..=2 * HOLDS_MS).contains(&left_ms) {
+        if !(1..=2 * PERMIT_TTL_MS).contains(&left_ms) {
             return Err("the permit has ended");
         }
         Ok(Duration::from_millis(left_ms.unsigned_abs()))
@@ -64,19 +64,19 @@ mod tests {
 
     #[test]
     fn a_permit_opens_the_output_of_its_job_for_a_while() {
-        let authority = Authority::found().unwrap();
+        let authority = Authority::generate().unwrap();
         let permit = by(&authority, Role::Replica, vec![7, 9]);
         let left_s = |token, now_ms| permit.left(token, now_ms, authority.ca()).map(|left| left.as_secs());
         assert_eq!((left_s(7, NOW), left_s(9, NOW + 599_000), left_s(7, NOW - 30_000)), (Ok(600), Ok(1), Ok(630)));
         assert_eq!(left_s(8, NOW), Err("the permit is for another job"));
-        for now_ms in [NOW + HOLDS_MS, NOW + 10 * HOLDS_MS, NOW - 10 * HOLDS_MS, 0] {
+        for now_ms in [NOW + PERMIT_TTL_MS, NOW + 10 * PERMIT_TTL_MS, NOW - 10 * PERMIT_TTL_MS, 0] {
             assert_eq!(left_s(7, now_ms), Err("the permit has ended"), "{now_ms}");
         }
     }
 
     #[test]
     fn only_replicas_of_the_cluster_give_permits() {
-        let (authority, other) = (Authority::found().unwrap(), Authority::found().unwrap());
+        let (authority, other) = (Authority::generate().unwrap(), Authority::generate().unwrap());
         let permit = by(&authority, Role::Replica, vec![7]);
         let of_agent = by(&authority, Role::Agent, vec![7]);
         let forged = [

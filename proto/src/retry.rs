@@ -40,22 +40,22 @@ pub enum Action {
 }
 
 /// First wait after a round without an answer, in ms; it doubles up to the maximum.
-const WAIT_FIRST_MS: u64 = 10;
-const WAIT_MAX_MS: u64 = 80;
+const INITIAL_BACKOFF_MS: u64 = 10;
+const MAX_BACKOFF_MS: u64 = 80;
 
 /// A call that has failed for this long may be one that retries for days: it waits longer between rounds.
-const LONG_MS: u64 = 15_000;
-const LONG_WAIT_MS: u64 = 1_000;
+const LONG_CALL_THRESHOLD_MS: u64 = 15_000;
+const LONG_CALL_BACKOFF_MS: u64 = 1_000;
 
 /// An attempt gets half of the time that is left, but at least this much if that is left.
-const TRY_MIN_MS: u64 = 250;
+const MIN_ATTEMPT_TIMEOUT_MS: u64 = 250;
 /// During the first part of a call its rounds leave out silent replicas, unless all are silent: the others may be
 /// electing.
-const SILENT_WAIT_MS: u64 = 1_000;
+const SKIP_SILENT_PERIOD_MS: u64 = 1_000;
 
 /// With less time left only the first attempt is made: a further one without an answer would turn a definite refusal
 /// into an unknown outcome.
-const TRY_WORTH_MS: u64 = 100;
+const MIN_RETRY_BUDGET_MS: u64 = 100;
 
 /// One call's path through the replicas.
 #[derive(Clone, Debug)]
@@ -97,7 +97,7 @@ impl Retry {
             target: first,
             asked: Vec::new(),
             awaited: None,
-            wait_ms: WAIT_FIRST_MS,
+            wait_ms: INITIAL_BACKOFF_MS,
             has_tried: false,
             deadline_ms,
             try_timeout_ms,
@@ -172,7 +172,7 @@ impl Retry {
 
     fn call(&mut self, now_ms: u64) -> Action {
         let left = self.deadline_ms - now_ms;
-        if std::mem::replace(&mut self.has_tried, true) && left < TRY_WORTH_MS {
+        if std::mem::replace(&mut self.has_tried, true) && left < MIN_RETRY_BUDGET_MS {
             return Action::GiveUp;
         }
         let addr = match &self.target {
@@ -180,7 +180,7 @@ impl Retry {
             None => self.servers[self.at].clone(),
         };
         self.asked.push(addr.clone());
-        let share = (left / 2).max(TRY_MIN_MS);
+        let share = (left / 2).max(MIN_ATTEMPT_TIMEOUT_MS);
         let timeout_ms = self.try_timeout_ms.min(share).min(left).max(1);
         self.try_ends_ms = now_ms + timeout_ms;
         Action::Call { addr, timeout_ms }
@@ -189,7 +189,7 @@ impl Retry {
     /// Drops the named leader that failed; without one, moves on in the list.
     fn next_server(&mut self, now_ms: u64) {
         let answering = self.servers.iter().filter(|server| !self.silent.contains(server)).count();
-        let round = if now_ms < SILENT_WAIT_MS && answering > 0 { answering } else { self.servers.len() };
+        let round = if now_ms < SKIP_SILENT_PERIOD_MS && answering > 0 { answering } else { self.servers.len() };
         if self.target.take().is_none() && round > 0 {
             self.at = (self.at + 1) % round;
         }
@@ -223,7 +223,7 @@ impl Retry {
         }
         self.asked.clear();
         let ms = self.wait_ms.min(self.deadline_ms - now_ms);
-        self.wait_ms = (self.wait_ms * 2).min(if now_ms < LONG_MS { WAIT_MAX_MS } else { LONG_WAIT_MS });
+        self.wait_ms = (self.wait_ms * 2).min(if now_ms < LONG_CALL_THRESHOLD_MS { MAX_BACKOFF_MS } else { LONG_CALL_BACKOFF_MS });
         Action::Wait { ms }
     }
 }
@@ -265,7 +265,7 @@ mod tests {
         assert_eq!(retry.step(Event::Ready, 0), call("a"));
         assert_eq!(retry.step(dead(), 1), call("c"));
         assert_eq!(retry.step(Event::Unreachable, 2), call("b"));
-        assert_eq!(retry.step(dead(), 3), Action::Wait { ms: WAIT_FIRST_MS });
+        assert_eq!(retry.step(dead(), 3), Action::Wait { ms: INITIAL_BACKOFF_MS });
         // The next round begins with another replica, which may lead by then.
         assert_eq!(retry.step(Event::Ready, 13), call("c"));
         assert_eq!(retry.step(Event::Unreachable, 14), call("a"));
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(retry.step(Event::Ready, 0), call("a"));
         assert_eq!(retry.step(Event::Unreachable, 1), call("b"));
         assert_eq!(retry.step(Event::Unreachable, 2), call("c"));
-        assert_eq!(retry.step(Event::Unreachable, 3), Action::Wait { ms: WAIT_FIRST_MS });
+        assert_eq!(retry.step(Event::Unreachable, 3), Action::Wait { ms: INITIAL_BACKOFF_MS });
         assert_eq!(retry.step(Event::Ready, 13), call("a"));
     }
 
@@ -299,7 +299,7 @@ mod tests {
         // The others are electing: they are asked again before the silent replica.
         let mut retry = self::retry().after_others(vec!["a".into()]);
         let (mut asked, mut now) = (Vec::new(), 0);
-        while now < SILENT_WAIT_MS {
+        while now < SKIP_SILENT_PERIOD_MS {
             match retry.step(if asked.is_empty() { Event::Ready } else { Event::NotLeader(None) }, now) {
                 Action::Call { addr, .. } => asked.push(addr),
                 Action::Wait { ms } => {
@@ -340,7 +340,7 @@ mod tests {
         };
         assert_eq!(after(&[]), Action::GiveUp);
         assert_eq!(after(&["a"]), Action::GiveUp, "it has refused");
-        assert_eq!(after(&["c"]), Action::Wait { ms: WAIT_FIRST_MS });
+        assert_eq!(after(&["c"]), Action::Wait { ms: INITIAL_BACKOFF_MS });
     }
 
     #[test]
@@ -387,7 +387,7 @@ mod tests {
         assert_eq!(asked[0], ("a".to_owned(), 1_500));
         assert_eq!(asked[1].0, "b");
         assert_eq!(asked[2].0, "c");
-        assert!(asked[2].1 >= TRY_MIN_MS, "{asked:?}");
+        assert!(asked[2].1 >= MIN_ATTEMPT_TIMEOUT_MS, "{asked:?}");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use crate::v1;
 pub const PARENT: &str = "TRACEPARENT";
 pub const STATE: &str = "TRACESTATE";
 /// Longest state that is passed on, in bytes.
-const STATE_BYTES: usize = 512;
+const MAX_STATE_BYTES: usize = 512;
 
 /// The ids of a trace and of a span in it, in hex.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl<'a> Parent<'a> {
 /// The variables that a job gets from a submitter with this context: none, unless `parent` is one.
 pub fn variables(parent: Option<&str>, state: Option<&str>) -> Vec<(String, String)> {
     let Some(parent) = parent.filter(|parent| Parent::read(parent).is_some()) else { return Vec::new() };
-    let state = state.filter(|state| (1..=STATE_BYTES).contains(&state.len())).map(|state| (STATE, state));
+    let state = state.filter(|state| (1..=MAX_STATE_BYTES).contains(&state.len())).map(|state| (STATE, state));
     [(PARENT, parent.trim())].into_iter().chain(state).map(|(name, value)| (name.into(), value.into())).collect()
 }
 

@@ -10,9 +10,9 @@ use proto::names;
 use crate::replica::{Peer, Replica};
 
 /// Time between two checks of the machine's addresses.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between two log lines about a lost address.
-const SAY_AGAIN: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Whether no interface of this machine has the address. Other failures to bind don't count.
 pub fn is_gone(ip: IpAddr) -> bool {
@@ -75,7 +75,7 @@ impl Port {
 pub async fn follow(replica: &Replica, clients: &Port, replicas: &Port, keep: impl Fn()) {
     let mut said: Option<Instant> = None;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let told = replica.peer();
         let now = Peer { peer_addr: replicas.reached(&told.peer_addr), api_addr: clients.reached(&told.api_addr) };
         if now != told {
@@ -91,7 +91,7 @@ pub async fn follow(replica: &Replica, clients: &Port, replicas: &Port, keep: im
             said = None;
             continue;
         };
-        if said.is_none_or(|at| at.elapsed() >= SAY_AGAIN) {
+        if said.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
             tracing::error!(
                 %address,
                 "this replica listens at an address that its machine no longer has: other replicas, clients and agents don't reach it. Give \

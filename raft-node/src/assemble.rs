@@ -10,39 +10,39 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
 use crate::auth::AuthLayer;
-use crate::clocks::Clocks;
-use crate::identity::{Home, Identity, Stage};
+use crate::clocks::PeerClocks;
+use crate::identity::{DataDir, Identity, Stage};
 use crate::keys::{self, Keys};
 use crate::leadership::{self, Leadership};
 use crate::log::Log;
 use crate::log::storage::LogStore;
 use crate::options::{Options, StartError, internal};
-use crate::place::Place;
+use crate::place::DirOrigin;
 use crate::proposer::{Obstacles, Proposer};
 use crate::raft::Raft;
-use crate::raft::acquaintance::{self, Acquaintance};
+use crate::raft::acquaintance::{self, PeerDiscovery};
 use crate::raft::adapter::StateMachine;
-use crate::raft::copy::{self, Caution, Inquiry};
+use crate::raft::copy::{self, CopyGuard, Inquiry};
 use crate::raft::image::Writer;
 use crate::raft::machine::Shared;
-use crate::raft::mend::{Mender, MenderOf};
+use crate::raft::mend::{HistoryRepairer, RepairerSlot};
 use crate::raft::network::Network;
 use crate::raft::pool::{MAX_MESSAGE, Pool};
 use crate::raft::service::PeerService;
 use crate::raft::types::Peer;
-use crate::raft::upkeep::{self, Changes};
+use crate::raft::upkeep::{self, MembershipChanges};
 use crate::raft::{narrow, settings, shut};
 use crate::read::Reads;
 use crate::recovery;
-use crate::renewal::Renewal;
+use crate::renewal::KeyRotation;
 use crate::replica::Inner;
 use crate::runtime::blocking;
 use crate::sockets::{self, TcpListener};
 
 /// What a replica is built from.
-pub(crate) struct Given {
+pub(crate) struct ReplicaInputs {
     pub(crate) options: Options,
-    pub(crate) home: Arc<Home>,
+    pub(crate) home: Arc<DataDir>,
     pub(crate) identity: Identity,
     /// `None` in an open cluster.
     pub(crate) keys: Option<Keys>,
@@ -51,37 +51,37 @@ pub(crate) struct Given {
 }
 
 /// Parts that must live as long as the replica, besides its handles.
-pub(crate) struct Rest {
+pub(crate) struct ReplicaResources {
     pub(crate) image_writer: Writer,
     pub(crate) stop_server: oneshot::Sender<()>,
-    pub(crate) home: Arc<Home>,
+    pub(crate) home: Arc<DataDir>,
 }
 
 /// Builds the replica, and starts its tasks. Runs on Raft's runtime; `callers`: the runtime of the tasks that propose.
 pub(crate) async fn assemble(
-    given: Given,
+    given: ReplicaInputs,
     listener: TcpListener,
     callers: Handle,
-) -> Result<(Inner, Rest), StartError> {
-    let mender_of = MenderOf::default();
+) -> Result<(Inner, ReplicaResources), StartError> {
+    let mender_of = RepairerSlot::default();
     let core = Core::recover(&given, mender_of.clone()).await?;
     let caution = core.look_for_copies(&given.home);
     let is_member = given.identity.stage == Stage::Member;
-    let acquaintance = Acquaintance::new(core.pool.clone(), core.raft.clone(), is_member);
+    let acquaintance = PeerDiscovery::new(core.pool.clone(), core.raft.clone(), is_member);
     let leadership = core.announce_leadership();
     let reads = Reads::new(core.shared.applied());
     let disk_full = core.watch_disk();
     let clocks = acquaintance.clocks().clone();
     let proposer = core.start_proposer(leadership.clone(), clocks, disk_full.clone(), &callers);
     tokio::spawn(reads.clone().serve(core.raft.clone(), core.pool.clone()));
-    let mender = Mender::new(core.shared.clone(), core.pool.clone(), core.raft.metrics());
+    let mender = HistoryRepairer::new(core.shared.clone(), core.pool.clone(), core.raft.metrics());
     mender_of.set(mender.clone());
     core.start_upkeep(&given, &disk_full);
-    let changes = Changes::new(core.raft.clone(), core.pool.clone());
+    let changes = MembershipChanges::new(core.raft.clone(), core.pool.clone());
     tokio::spawn(changes.clone().look_after_members());
     let image_writer = Writer::start(core.shared.clone(), core.log.durable_index())
         .map_err(|err| internal("start the image's thread")(err.to_string()))?;
-    let renewal = Arc::new(Renewal::new(&given.options.dir, given.keys.as_ref(), &given.options.join_token));
+    let renewal = Arc::new(KeyRotation::new(&given.options.dir, given.keys.as_ref(), &given.options.join_token));
     let service = PeerService {
         raft: core.raft.clone(),
         reads: reads.clone(),
@@ -99,7 +99,7 @@ pub(crate) async fn assemble(
     }
     core.meet_others(&acquaintance, &given.home);
     let Core { raft, log, shared, .. } = core;
-    let Given { options, home, identity, keys, .. } = given;
+    let ReplicaInputs { options, home, identity, keys, .. } = given;
     let inner = Inner {
         identity,
         keys,
@@ -117,7 +117,7 @@ pub(crate) async fn assemble(
         disk_full,
         parts: Mutex::default(),
     };
-    Ok((inner, Rest { image_writer, stop_server, home }))
+    Ok((inner, ReplicaResources { image_writer, stop_server, home }))
 }
 
 /// Raft, and what all tasks of the replica work with.
@@ -126,13 +126,13 @@ struct Core {
     log: Arc<Log>,
     shared: Arc<Shared>,
     pool: Pool,
-    place: Place,
+    place: DirOrigin,
 }
 
 impl Core {
     /// Recovers the directory's data, and starts Raft with it.
-    async fn recover(given: &Given, mender: MenderOf) -> Result<Self, StartError> {
-        let Given { options, home, identity, keys, peer } = given;
+    async fn recover(given: &ReplicaInputs, mender: RepairerSlot) -> Result<Self, StartError> {
+        let ReplicaInputs { options, home, identity, keys, peer } = given;
         let tls = keys.as_ref().map(|keys| keys.tls.clone());
         let cluster = identity.cluster.to_string();
         let pool = Pool::new(identity.replica, &cluster, peer.clone(), &options.join_token, tls);
@@ -140,14 +140,14 @@ impl Core {
         // Must come before any write into the directory.
         let place = look_where_it_lies(options, home).await?;
         let (log, shared) = recovery::recover(options, home, *identity, &pool).await?;
-        if keys.is_none() && shared.look(State::is_secure) {
+        if keys.is_none() && shared.with_state(State::is_secure) {
             return Err(keys::missing(&options.dir));
         }
         let mut config = settings::config(&cluster, options.snapshot_entries)
             .map_err(|err| internal("configure Raft")(err.to_string()))?;
-        config.enable_elect = place != Place::Copy;
+        config.enable_elect = place != DirOrigin::Copy;
         let network = Network::new(pool.clone(), log.reader());
-        let store = LogStore::new(log.clone()).telling(pool.ballot.clone());
+        let store = LogStore::new(log.clone()).with_election_pacer(pool.ballot.clone());
         let machine = StateMachine::new(shared.clone(), mender);
         let raft = Raft::new(identity.replica, Arc::new(config), network, store, machine)
             .await
@@ -157,9 +157,9 @@ impl Core {
     }
 
     /// Limits what a replica decides whose directory is a copy, until it has caught up with the others.
-    fn look_for_copies(&self, home: &Arc<Home>) -> Caution {
-        let caution = Caution::of(self.place);
-        if self.place == Place::Copy {
+    fn look_for_copies(&self, home: &Arc<DataDir>) -> CopyGuard {
+        let caution = CopyGuard::for_dir(self.place);
+        if self.place == DirOrigin::Copy {
             let network = Network::new(self.pool.clone(), self.log.reader());
             let inquiry = Inquiry::new(self.raft.clone(), self.pool.clone(), network);
             tokio::spawn(copy::resolve(caution.clone(), self.raft.clone(), inquiry, home.clone()));
@@ -185,7 +185,7 @@ impl Core {
     fn start_proposer(
         &self,
         leadership: watch::Receiver<Option<Leadership>>,
-        clocks: Clocks,
+        clocks: PeerClocks,
         disk_full: watch::Receiver<bool>,
         callers: &Handle,
     ) -> Proposer {
@@ -198,7 +198,7 @@ impl Core {
     }
 
     /// Starts the tasks that look after the log, the disk and the directory's notes.
-    fn start_upkeep(&self, given: &Given, disk_full: &watch::Receiver<bool>) {
+    fn start_upkeep(&self, given: &ReplicaInputs, disk_full: &watch::Receiver<bool>) {
         let (raft, log, shared, home) = (&self.raft, &self.log, &self.shared, &given.home);
         tokio::spawn(shared.mark.clone().let_go());
         tokio::spawn(upkeep::keep_log_short(raft.clone(), shared.clone()));
@@ -214,22 +214,22 @@ impl Core {
     }
 
     /// Starts the tasks that keep the replica in touch with the others, or make way for one that reaches more.
-    fn meet_others(&self, acquaintance: &Acquaintance, home: &Arc<Home>) {
+    fn meet_others(&self, acquaintance: &PeerDiscovery, home: &Arc<DataDir>) {
         tokio::spawn(narrow::give_way(self.raft.clone(), self.pool.clone()));
         tokio::spawn(shut::step_down(self.raft.clone(), self.pool.clone(), acquaintance.is_shut()));
         tokio::spawn(acquaintance::take_part(acquaintance.clone(), home.clone(), self.shared.clone()));
     }
 }
 
-async fn look_where_it_lies(options: &Options, home: &Arc<Home>) -> Result<Place, StartError> {
+async fn look_where_it_lies(options: &Options, home: &Arc<DataDir>) -> Result<DirOrigin, StartError> {
     let (home, accepted) = (home.clone(), options.accept_copy);
-    let found = blocking(move || home.place(accepted)).await;
+    let found = blocking(move || home.origin(accepted)).await;
     Ok(found.map_err(|err| internal("look where the directory lies")(err.to_string()))??)
 }
 
 /// Serves the other replicas until the sender is used or dropped.
-fn start_server(service: PeerService, given: &Given, listener: TcpListener) -> oneshot::Sender<()> {
-    let Given { options, identity, keys, .. } = given;
+fn start_server(service: PeerService, given: &ReplicaInputs, listener: TcpListener) -> oneshot::Sender<()> {
+    let ReplicaInputs { options, identity, keys, .. } = given;
     let tls = keys.as_ref().map(|keys| keys.tls.clone());
     let me = (identity.replica, options.api_addr.as_str());
     let shared = service.shared.clone();
@@ -240,7 +240,7 @@ fn start_server(service: PeerService, given: &Given, listener: TcpListener) -> o
     let service =
         PeerServer::new(service).max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE);
     let allowed = options.allowed_accounts.clone();
-    let server = proto::server::builder(Duration::from_secs(5), sockets::KEEP_ALIVE_WITHIN)
+    let server = proto::server::builder(Duration::from_secs(5), sockets::KEEP_ALIVE_TIMEOUT)
         .layer(auth)
         .initial_stream_window_size(8 << 20)
         .initial_connection_window_size(16 << 20);

@@ -15,17 +15,17 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 use tower::{Layer, Service};
-use trust::{Met, Role, Via};
+use trust::{PeerInfo, Role, Via};
 
 use crate::machines::{self, CallingMachine};
-use crate::people::{self, Shown};
+use crate::people::{self, PresentedCredentials};
 use crate::proposer::as_follower;
 use crate::raft::machine::{Applied, Shared};
 use crate::raft::pool::REPLICA;
 use crate::replica::Replica;
 
 /// How long a call waits for a newly elected leader to apply what its predecessor committed.
-const CATCHES_UP: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks the callers of one port. It is a layer in front of the port's services.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ impl AuthLayer {
     }
 
     /// For the port of clients and agents of a secure cluster.
-    pub fn proving(self, replica: Replica) -> Self {
+    pub fn authenticating(self, replica: Replica) -> Self {
         Self { is_secure: true, state: Some(replica), ..self }
     }
 
@@ -90,7 +90,7 @@ impl AuthLayer {
 
     fn admit(&self, request: &mut Request<Body>) -> Result<(), Status> {
         proto::server::admit(request.extensions_mut())?;
-        let (path, headers, met) = (request.uri().path(), request.headers(), request.extensions().get::<Met>());
+        let (path, headers, met) = (request.uri().path(), request.headers(), request.extensions().get::<PeerInfo>());
         self.check_port(headers)?;
         let rpc = Rpc::at(path);
         // Jobs that began in an open cluster, on a released agent, record their checkpoints without TLS.
@@ -109,17 +109,17 @@ impl AuthLayer {
         self.check_meant(headers)?;
         // By its introduction a removed replica learns what happened.
         if let Some(shared) = self.shared.as_ref().filter(|_| self.is_secure && rpc != Rpc::PeerIntroduce)
-            && shared.look(|state| machines::was_removed(met, state))
+            && shared.with_state(|state| machines::was_removed(met, state))
         {
             return Err(Status::failed_precondition("this replica was removed from the group"));
         }
         let shown = headers.get(JOIN_TOKEN).map(|value| value.as_bytes()).unwrap_or_default();
         if let Some(replica) = &self.state {
             let join_token = (!shown.is_empty()).then(|| self.join_token.is(shown));
-            let shown = Shown { join_token, ..Shown::by(met, headers) };
+            let shown = PresentedCredentials { join_token, ..PresentedCredentials::from_request(met, headers) };
             let (machine, person) = replica.look_now(|state, now_ms| {
-                let machine = CallingMachine::of(met, &shown, state)?;
-                people::judge(rpc, &shown, state, now_ms).map(|person| (machine, person))
+                let machine = CallingMachine::authenticate(met, &shown, state)?;
+                people::authorize(rpc, &shown, state, now_ms).map(|person| (machine, person))
             })?;
             if let Some(person) = person {
                 request.extensions_mut().insert(person);
@@ -132,7 +132,7 @@ impl AuthLayer {
         // may differ.
         if self.is_secure
             || !rpc.rule().proof.is_token(self.applied.borrow().level)
-            || Shown::by(met, headers).machine == Some(Role::Replica)
+            || PresentedCredentials::from_request(met, headers).machine == Some(Role::Replica)
         {
             return Ok(());
         }
@@ -212,7 +212,7 @@ where
             let Self { mut inner, auth } = std::mem::replace(self, fresh);
             return Either::Right(Box::pin(async move {
                 // A follower does not wait: it carries out no command.
-                let Ok(leads) = tokio::time::timeout(CATCHES_UP, replica.proposer().ensure_leadership()).await else {
+                let Ok(leads) = tokio::time::timeout(CATCH_UP_TIMEOUT, replica.proposer().ensure_leadership()).await else {
                     let what = "this replica was elected, and does not lead yet";
                     return Ok(error::refusal(reason::NOT_LEADER, what).into_http());
                 };
@@ -248,7 +248,7 @@ mod tests {
         ] {
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = Rpc::PeerVote.path().parse().expect("a path");
-            request.extensions_mut().insert(Met { from: None, via, key: None, account: None });
+            request.extensions_mut().insert(PeerInfo { from: None, via, key: None, account: None });
             for (key, value) in meant {
                 request.headers_mut().insert(key, value.parse().expect("plain ASCII"));
             }

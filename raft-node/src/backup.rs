@@ -12,14 +12,14 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use proto::{Secret, v1};
 use serde::Serialize;
 use statemachine::record::LogPosition;
-use statemachine::storage::{self, NewLife, Snapshot, StorageError};
+use statemachine::storage::{self, RestoreOptions, Snapshot, StorageError};
 use statemachine::{Rejection, RequestId, State, Token};
 use tonic::{Status, Streaming};
 
 use crate::clocks::wall_ms;
-use crate::identity::{ClusterId, Home, Identity, IdentityError, LOG_DIR, Stage};
+use crate::identity::{ClusterId, DataDir, Identity, IdentityError, LOG_DIR, Stage};
 use crate::log::{Done, EntryId, Log, LogError, Options, Vote};
-use crate::raft::mark::Marked;
+use crate::raft::mark::MarkedState;
 use crate::raft::{parts, service, wire};
 use crate::replica::{Peer, Replica};
 use crate::{keys, server};
@@ -31,8 +31,8 @@ const EPOCH_MS: i64 = 1_767_225_600_000;
 
 impl Replica {
     /// This replica's state at a mark; see [`Mark::of`](crate::raft::mark::Mark::of).
-    pub(crate) async fn marked(&self, request: RequestId, within: Duration) -> Option<Arc<Marked>> {
-        self.shared().mark.of(request, within).await
+    pub(crate) async fn marked(&self, request: RequestId, within: Duration) -> Option<Arc<MarkedState>> {
+        self.shared().mark.wait_for_state(request, within).await
     }
 
     /// A snapshot that holds the entry `at_least`, in parts for the wire, which name the cluster's CA.
@@ -112,7 +112,7 @@ pub(crate) fn close_to_others(dir: &Path) -> Result<(), BackupError> {
 
 /// What a copy holds, for users.
 #[derive(Debug, Serialize)]
-pub struct Facts {
+pub struct BackupInfo {
     /// In hex.
     pub cluster_id: String,
     pub generation: u32,
@@ -139,10 +139,10 @@ pub struct Facts {
 }
 
 /// Verifies a copy and returns its facts: every file against its checksum, the state against its digest and invariants.
-pub fn inspect(path: &Path) -> Result<Facts, BackupError> {
+pub fn inspect(path: &Path) -> Result<BackupInfo, BackupError> {
     let (backup, state) = verified(path)?;
     let live_jobs = state.jobs.iter().filter(|(_, job)| job.value.ended.is_none()).count();
-    Ok(Facts {
+    Ok(BackupInfo {
         cluster_id: ClusterId(state.meta.cluster).to_string(),
         generation: state.generation(),
         index: backup.id.0.index,
@@ -201,14 +201,14 @@ pub struct Restored {
 }
 
 /// Distance in log index between two restores that begin a millisecond apart within a minute.
-const ENTRIES_APART: u64 = 1 << 16;
+const RESTORE_INDEX_GAP: u64 = 1 << 16;
 
 /// Makes the directory of a replica that forms a group by itself. The identity is written last: without it the
 /// directory belongs to no replica.
 pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
     let (backup, old) = verified(wanted.backup)?;
     let generation = wanted.generation.map_or_else(|| generation_after(&old, wall_ms()), Ok)?;
-    let home = Home::lock(wanted.dir)?;
+    let home = DataDir::lock(wanted.dir)?;
     if let Some(Identity { cluster, replica, .. }) = home.identity()? {
         return Err(BackupError::InUse { dir: wanted.dir.to_owned(), cluster, replica });
     }
@@ -217,10 +217,10 @@ pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
     let wall_ms = wall_ms();
     // Agents follow the group whose log is further, so another restore of the same copy in this minute must not begin
     // at the same index.
-    let index = last.index + 1 + u64::from(storage::within_minute(wall_ms)) * ENTRIES_APART;
+    let index = last.index + 1 + u64::from(storage::within_minute(wall_ms)) * RESTORE_INDEX_GAP;
     let position = LogPosition { term: last.term + 1, leader: identity.replica, index };
-    let peer = server::reached(&wanted.peer);
-    let renewal = NewLife {
+    let peer = server::advertised_addresses(&wanted.peer);
+    let renewal = RestoreOptions {
         generation,
         position,
         membership: wire::sole_member(position, &peer),
@@ -230,7 +230,7 @@ pub fn restore(wanted: &Restore) -> Result<Restored, BackupError> {
     };
     let is_opened = wanted.opens && old.is_secure();
     drop(old);
-    let state = storage::renew(wanted.dir, &backup, &renewal)?.map_err(BackupError::Refused)?;
+    let state = storage::restore_backup(wanted.dir, &backup, &renewal)?.map_err(BackupError::Refused)?;
     begin_log(&wanted.dir.join(LOG_DIR), position)?;
     server::note_addresses(wanted.dir, &wanted.peer, &peer)?;
     let keeps_token = server::hand_down_token(wanted.backup, wanted.dir)?;

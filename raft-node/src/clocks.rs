@@ -13,16 +13,16 @@ use statemachine::State;
 use crate::leadership::Leadership;
 
 /// Clocks closer than this agree, in ms. Request ids may be some minutes ahead.
-const AGREE_MS: i64 = 30_000;
+const MAX_SKEW_MS: i64 = 30_000;
 /// No replica ran before this time, in Unix ms. A clock that shows less was reset, for example by an empty battery, and
 /// is ignored.
 const EARLIEST_MS: i64 = 1_600_000_000_000;
 /// How long a replica's report of its clock counts.
-const FRESH: Duration = Duration::from_secs(10);
+const REPORT_TTL: Duration = Duration::from_secs(10);
 /// The log warns again when this machine's clock is off by so much more or less than at the last warning, in ms.
-const SAY_MS: i64 = 60_000;
+const LOG_THRESHOLD_MS: i64 = 60_000;
 /// A leader's wall clock keeps its distance from cluster time until it is off by more, in ms.
-const STEADY_MS: i64 = 10;
+const ADJUST_THRESHOLD_MS: i64 = 10;
 
 /// This machine's wall clock in Unix ms, for display and calendar rules only.
 pub(crate) fn wall_ms() -> i64 {
@@ -46,7 +46,7 @@ pub(crate) fn clock_ms(state: &State, wall_ms: i64) -> u64 {
 
 /// The other replicas' wall clocks, as they reported them. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Clocks {
+pub struct PeerClocks {
     heard: Arc<Mutex<BTreeMap<u64, (i64, Instant)>>>,
     /// The correction that this replica last logged, in ms.
     said: Arc<AtomicI64>,
@@ -54,9 +54,9 @@ pub struct Clocks {
     ahead: Arc<AtomicI64>,
 }
 
-impl Clocks {
+impl PeerClocks {
     /// Notes a replica's wall clock; 0 comes from a program that does not report it.
-    pub fn hear(&self, replica: u64, wall_ms: i64) {
+    pub fn record(&self, replica: u64, wall_ms: i64) {
         if wall_ms != 0 {
             let mut heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
             heard.insert(replica, (wall_ms, Instant::now()));
@@ -86,13 +86,13 @@ impl Clocks {
 
     fn others(&self) -> Vec<i64> {
         let heard = self.heard.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = heard.values().filter(|(_, at)| at.elapsed() < FRESH);
+        let fresh = heard.values().filter(|(_, at)| at.elapsed() < REPORT_TTL);
         fresh.map(|(wall, at)| wall + at.elapsed().as_millis() as i64).collect()
     }
 
     fn tell(&self, correction: i64) {
         let said = self.said.load(Ordering::Relaxed);
-        if (correction - said).abs() < SAY_MS {
+        if (correction - said).abs() < LOG_THRESHOLD_MS {
             return;
         }
         self.said.store(correction, Ordering::Relaxed);
@@ -110,7 +110,7 @@ impl Clocks {
 /// The difference to use: the last one, unless the new one is off by more than the two clocks' rounding.
 fn steady(ahead: i64, last: &AtomicI64) -> i64 {
     let kept = last.load(Ordering::Relaxed);
-    if ahead.abs_diff(kept) <= STEADY_MS.unsigned_abs() {
+    if ahead.abs_diff(kept) <= ADJUST_THRESHOLD_MS.unsigned_abs() {
         return kept;
     }
     last.store(ahead, Ordering::Relaxed);
@@ -130,7 +130,7 @@ fn agreed(own: i64, others: &[i64], log: Option<i64>) -> i64 {
     }
     let mut all: Vec<i64> = others.into_iter().chain([own]).chain(log).collect();
     all.sort_unstable();
-    let near = |at: i64| all.iter().filter(|other| (**other - at).abs() <= AGREE_MS).count();
+    let near = |at: i64| all.iter().filter(|other| (**other - at).abs() <= MAX_SKEW_MS).count();
     let majority = all.len() / 2 + 1;
     if near(own) >= majority {
         return own;

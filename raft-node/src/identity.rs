@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::hard_links;
 use crate::open_dir::OpenDir;
-use crate::place::{self, Place};
+use crate::place::{self, DirOrigin};
 
 pub use crate::place::LOG_DIR;
 
@@ -140,21 +140,21 @@ pub enum IdentityError {
 
 /// A locked directory. Dropping this value releases the lock.
 #[derive(Debug)]
-pub struct Home {
+pub struct DataDir {
     dir: PathBuf,
     lock: File,
     /// The directory with a shared lock: systemd-tmpfiles removes no old files from it.
     _directory: Option<File>,
 }
 
-impl Drop for Home {
+impl Drop for DataDir {
     /// Closing alone would not do: a child that another thread has just forked holds the lock, too, until its exec.
     fn drop(&mut self) {
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }
 
-impl Home {
+impl DataDir {
     /// Creates the directory if needed, for its owner alone, and locks it.
     pub fn lock(dir: &Path) -> Result<Self, IdentityError> {
         if let Some(parent) = dir.parent() {
@@ -267,8 +267,8 @@ impl Home {
 
     /// Whether the directory is the replica's own or a copy. A directory without a note of its place, or an accepted
     /// copy, is noted as the replica's own. Files with another name become its own in any case.
-    pub(crate) fn place(&self, accepts_copy: bool) -> Result<Place, IdentityError> {
-        let found = place::wake(&self.dir).map_err(io_error("look where it lies", &self.dir))?;
+    pub(crate) fn origin(&self, accepts_copy: bool) -> Result<DirOrigin, IdentityError> {
+        let found = place::detect_at_startup(&self.dir).map_err(io_error("look where it lies", &self.dir))?;
         let linked = hard_links::find(&self.dir);
         for path in &linked {
             hard_links::make_own(path).map_err(io_error("make a copy of its own of the hard link", path))?;
@@ -276,7 +276,7 @@ impl Home {
         if !linked.is_empty() {
             tracing::info!(files = linked.len(), "hard links in this replica's directory are files of its own now");
         }
-        if found == Place::Copy {
+        if found == DirOrigin::Copy {
             // Tools that copy files don't sync them.
             File::open(&self.dir).and_then(|dir| Ok(syncfs(&dir)?)).map_err(io_error("sync", &self.dir))?;
             if !accepts_copy {
@@ -288,17 +288,17 @@ impl Home {
                  unless enough of the other replicas have them"
             );
         }
-        if (found != Place::Own || !linked.is_empty())
-            && let Err(error) = place::settle(&self.dir)
+        if (found != DirOrigin::Own || !linked.is_empty())
+            && let Err(error) = place::mark_original(&self.dir)
         {
             tracing::warn!(dir = %self.dir.display(), %error, "where the directory lies was not noted");
         }
-        Ok(Place::Own)
+        Ok(DirOrigin::Own)
     }
 
     /// Notes the state of the log's files at an orderly end, after the last write.
-    pub(crate) fn rest(&self) {
-        if let Err(error) = place::rest(&self.dir) {
+    pub(crate) fn record_clean_shutdown(&self) {
+        if let Err(error) = place::record_clean_shutdown(&self.dir) {
             tracing::warn!(dir = %self.dir.display(), %error, "how the log was left is not noted");
         }
     }
@@ -403,7 +403,7 @@ mod tests {
     #[test]
     fn an_identity_is_read_as_it_was_written() {
         let dir = tempfile::tempdir().expect("a directory");
-        let home = Home::lock(dir.path()).expect("locked");
+        let home = DataDir::lock(dir.path()).expect("locked");
         assert_eq!(home.identity().expect("empty"), None);
         let mine = identity();
         home.write(&mine).expect("written");
@@ -416,24 +416,24 @@ mod tests {
     #[test]
     fn a_directory_is_one_processes_own() {
         let dir = tempfile::tempdir().expect("a directory");
-        let first = Home::lock(dir.path()).expect("locked");
-        assert!(matches!(Home::lock(dir.path()), Err(IdentityError::InUse(_))));
+        let first = DataDir::lock(dir.path()).expect("locked");
+        assert!(matches!(DataDir::lock(dir.path()), Err(IdentityError::InUse(_))));
         drop(first);
-        Home::lock(dir.path()).expect("free again");
+        DataDir::lock(dir.path()).expect("free again");
     }
 
     #[test]
     fn files_without_an_identity_are_refused() {
         let dir = tempfile::tempdir().expect("a directory");
         fs::create_dir(dir.path().join(LOG_DIR)).expect("made");
-        let home = Home::lock(dir.path()).expect("locked");
+        let home = DataDir::lock(dir.path()).expect("locked");
         assert!(matches!(home.identity(), Err(IdentityError::Missing(_))));
     }
 
     #[test]
     fn an_identity_that_is_lost_or_another_replicas_is_told_from_the_logs_own() {
         let dir = tempfile::tempdir().expect("a directory");
-        let home = Home::lock(dir.path()).expect("locked");
+        let home = DataDir::lock(dir.path()).expect("locked");
         fs::create_dir(dir.path().join(LOG_DIR)).expect("made");
         let mine = identity();
         home.write(&mine).expect("written");
@@ -447,7 +447,7 @@ mod tests {
         assert!(told.contains(&format!("cp {} {}", copy.display(), path.display())), "{told}");
 
         let (theirs, other) = (identity(), tempfile::tempdir().expect("a directory"));
-        Home::lock(other.path()).expect("locked").write(&theirs).expect("written");
+        DataDir::lock(other.path()).expect("locked").write(&theirs).expect("written");
         fs::copy(other.path().join(IDENTITY), &path).expect("copied");
         let Err(IdentityError::Mixed { found, own, .. }) = home.identity() else { panic!("it is another replica's") };
         assert_eq!((found, own), (theirs.replica, mine.replica));
@@ -458,7 +458,7 @@ mod tests {
     #[test]
     fn an_agents_directory_is_refused_and_what_was_there_before_is_not() {
         let dir = tempfile::tempdir().expect("a directory");
-        let home = Home::lock(dir.path()).expect("locked");
+        let home = DataDir::lock(dir.path()).expect("locked");
         for before in ["env", "r1.log", "pid.pid", ".cache", "IDENTITY.new", "lock"] {
             fs::write(dir.path().join(before), "").expect("written");
         }
@@ -476,7 +476,7 @@ mod tests {
     #[test]
     fn a_damaged_or_newer_identity_is_refused() {
         let dir = tempfile::tempdir().expect("a directory");
-        let home = Home::lock(dir.path()).expect("locked");
+        let home = DataDir::lock(dir.path()).expect("locked");
         home.write(&identity()).expect("written");
         let path = dir.path().join(IDENTITY);
         let text = fs::read_to_string(&path).expect("read");

@@ -11,7 +11,7 @@ use proto::{Secret, v1};
 use trust::{Authority, Ca, Certificate, Key, Role, Tls, TlsError};
 
 use crate::identity::write_private;
-use crate::options::{Mode, Options, StartError, group, internal};
+use crate::options::{Mode, Options, StartError, group_client, internal};
 
 pub(crate) const FILE: &str = "ca.key";
 /// The same in a cluster that becomes secure. A replica that loses it is one of an open cluster again.
@@ -35,7 +35,7 @@ pub struct Keys {
 impl Keys {
     fn new(authority: Authority, stage: KeyStage) -> Result<Self, TlsError> {
         let own = authority.issue(Role::Replica)?;
-        let tls = Tls::of_replica(&authority, &own, stage == KeyStage::Both)?;
+        let tls = Tls::for_replica(&authority, &own, stage == KeyStage::Both)?;
         Ok(Self { authority, own, tls, stage })
     }
 
@@ -49,7 +49,7 @@ impl Keys {
     pub(crate) fn of_replica(self, id: u64, host: &str) -> Result<Self, StartError> {
         let issued = self.authority.issue_to_replica(id, &[host, "localhost", "127.0.0.1", "::1"]);
         let is_lenient = self.stage == KeyStage::Both;
-        let made = issued.and_then(|own| Ok((Tls::of_replica(&self.authority, &own, is_lenient)?, own)));
+        let made = issued.and_then(|own| Ok((Tls::for_replica(&self.authority, &own, is_lenient)?, own)));
         let (tls, own) = made.map_err(|error| internal("make the replica's certificate")(error.to_string()))?;
         Ok(Self { own, tls, ..self })
     }
@@ -118,7 +118,7 @@ pub(crate) fn missing(dir: &Path) -> StartError {
 }
 
 /// The directory's key, if it has one.
-pub(crate) fn kept(dir: &Path) -> Result<Option<Keys>, StartError> {
+pub(crate) fn load_key(dir: &Path) -> Result<Option<Keys>, StartError> {
     let made = match (authority(dir, FILE)?, authority(dir, FORMER)?) {
         (Some(present), Some(former)) => present.after(&former).and_then(|ca| Keys::new(ca, KeyStage::Renewed)),
         (Some(present), None) => Keys::new(present, KeyStage::Secure),
@@ -138,7 +138,7 @@ fn authority(dir: &Path, file: &str) -> Result<Option<Authority>, StartError> {
     match fs::read(&path) {
         Ok(bytes) if bytes.is_empty() => Ok(None),
         Ok(bytes) => {
-            let authority = Key::from_bytes(&bytes).and_then(Authority::of);
+            let authority = Key::from_bytes(&bytes).and_then(Authority::from_key);
             authority.map(Some).map_err(|error| failed(error.to_string()))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -156,7 +156,7 @@ pub(crate) async fn find(options: &Options, is_new: bool) -> Result<Option<Keys>
 
 async fn find_any(options: &Options, is_new: bool) -> Result<Option<Keys>, StartError> {
     let failed = |what: String| StartError::Key { path: options.dir.join(FILE), what };
-    let kept = kept(&options.dir)?;
+    let kept = load_key(&options.dir)?;
     let awaits = is_awaited(&options.dir);
     let ca = if is_new { options.ca } else { noted(&options.dir).or(options.ca.filter(|_| awaits)) };
     let key = match &options.mode {
@@ -164,8 +164,8 @@ async fn find_any(options: &Options, is_new: bool) -> Result<Option<Keys>, Start
             // Left by an earlier try to join.
             (Some(kept), ca) if ca.is_none_or(|ca| ca == kept.tls.ca()) => return Ok(Some(kept)),
             (_, Some(ca)) => {
-                let tls = Tls::of_client(ca).map_err(|error| failed(error.to_string()))?;
-                ask(addr, tls, &options.join_token).await?.0
+                let tls = Tls::for_client(ca).map_err(|error| failed(error.to_string()))?;
+                fetch_from_cluster(addr, tls, &options.join_token).await?.0
             }
             (_, None) if awaits => return Err(missing(&options.dir)),
             (_, None) => return Ok(None),
@@ -176,17 +176,17 @@ async fn find_any(options: &Options, is_new: bool) -> Result<Option<Keys>, Start
         _ => return Ok(None),
     };
     write_private(&options.dir.join(FILE), &key.to_bytes()).map_err(|error| failed(error.to_string()))?;
-    let keys = Authority::of(key).and_then(|authority| Keys::new(authority, KeyStage::Secure));
+    let keys = Authority::from_key(key).and_then(|authority| Keys::new(authority, KeyStage::Secure));
     keys.map(Some).map_err(|error| failed(error.to_string()))
 }
 
 /// Gets the key and the join token of the cluster behind `addr`. `secret`: its join token, or nothing if `tls` shows a
 /// replica's certificate.
-pub(crate) async fn ask(addr: &str, tls: Tls, secret: &Secret) -> Result<(Key, Secret), StartError> {
+pub(crate) async fn fetch_from_cluster(addr: &str, tls: Tls, secret: &Secret) -> Result<(Key, Secret), StartError> {
     let refused = |error: TlsError| StartError::JoinAnswer { addr: addr.to_owned(), what: error.to_string() };
     let public_key = Key::generate().map_err(refused)?.public().into();
     let request = v1::AcceptRequest { secret: secret.expose().to_owned(), public_key, replica: true };
-    let reply = group(addr, "", secret, Some(tls))?.accept(request).await;
+    let reply = group_client(addr, "", secret, Some(tls))?.accept(request).await;
     let reply = reply.map_err(|source| StartError::Join { addr: addr.to_owned(), source })?;
     Ok((Key::from_bytes(&reply.ca_key).map_err(refused)?, reply.join_token.into()))
 }

@@ -77,6 +77,6 @@ pub async fn announce(raft: Raft, shared: std::sync::Arc<Shared>, leadership: wa
 }
 
 fn begin(leader: LeaderId, shared: &Shared) -> Leadership {
-    let (clock_at_start_ms, wall_at_start_ms) = shared.look(|state| (state.meta.clock_ms, state.meta.wall_ms));
+    let (clock_at_start_ms, wall_at_start_ms) = shared.with_state(|state| (state.meta.clock_ms, state.meta.wall_ms));
     Leadership { term: leader.term, leader, started: Instant::now(), clock_at_start_ms, wall_at_start_ms }
 }

@@ -10,17 +10,17 @@ use statemachine::{Cmd, Command, LEVEL};
 
 use crate::members::MemberError;
 use crate::proposer::ProposeError;
-use crate::raft::pool::Program;
+use crate::raft::pool::PeerVersion;
 use crate::replica::{Peer, Replica};
 
 /// The level that this program knows.
-pub const KNOWN: u16 = LEVEL;
+pub const SUPPORTED_LEVEL: u16 = LEVEL;
 /// How long the founder of a group waits until it leads.
-const FOUNDED: Duration = Duration::from_secs(30);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The level that one replica's program knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Known {
+pub struct SupportedLevel {
     pub id: u64,
     pub peer: Peer,
     /// `None`: the replica does not answer.
@@ -49,14 +49,14 @@ impl Replica {
     }
 
     /// Asks each member which level its program knows.
-    pub async fn known_levels(&self) -> Vec<Known> {
+    pub async fn known_levels(&self) -> Vec<SupportedLevel> {
         let members = self.members().into_iter().map(|member| async move {
             let program = match member.id == self.id() {
-                true => Some(Program { level: LEVEL, other_token: false }),
+                true => Some(PeerVersion { level: LEVEL, other_token: false }),
                 false => self.pool().program(member.id, &member.peer).await.ok(),
             };
             let other_token = program.as_ref().is_some_and(|program| program.other_token);
-            Known { id: member.id, peer: member.peer, level: program.map(|program| program.level), other_token }
+            SupportedLevel { id: member.id, peer: member.peer, level: program.map(|program| program.level), other_token }
         });
         futures::future::join_all(members).await
     }
@@ -66,7 +66,7 @@ impl Replica {
     pub async fn admit_program(&self, id: u64, peer: &Peer) -> Result<(), LevelError> {
         let level = self.level();
         match self.pool().program(id, peer).await {
-            Ok(Program { level: knows, .. }) if knows < level => Err(LevelError::TooOld(format!(
+            Ok(PeerVersion { level: knows, .. }) if knows < level => Err(LevelError::TooOld(format!(
                 "the group uses feature level {level}, the program of replica {id} knows {knows}: install a newer one"
             ))),
             _ => Ok(()),
@@ -90,7 +90,7 @@ impl Replica {
         if let Some(what) = known.iter().find_map(|replica| too_old(replica, level)) {
             return Err(LevelError::TooOld(what));
         }
-        if let Some(Known { id, peer, .. }) = known.iter().find(|replica| replica.other_token) {
+        if let Some(SupportedLevel { id, peer, .. }) = known.iter().find(|replica| replica.other_token) {
             return Err(LevelError::Member(MemberError::Refused(format!(
                 "replica {id} at {} has another join token than the leader, and from level 2 on replicas show it to each other: copy \
                  DIR/join-token of the leader to it, and start it again",
@@ -113,7 +113,7 @@ impl Replica {
     pub(crate) async fn begin_at_newest_level(&self) {
         let mut leadership = self.leadership();
         let leads =
-            tokio::time::timeout(FOUNDED, leadership.wait_for(Option::is_some)).await.map(|found| found.is_ok());
+            tokio::time::timeout(BOOTSTRAP_TIMEOUT, leadership.wait_for(Option::is_some)).await.map(|found| found.is_ok());
         if leads != Ok(true) {
             tracing::warn!(
                 "no leader was found in time: ares cluster level {LEVEL} lets this group use all that its program knows"
@@ -126,8 +126,8 @@ impl Replica {
     }
 }
 
-fn too_old(replica: &Known, level: u16) -> Option<String> {
-    let Known { id, peer, level: knows, .. } = replica;
+fn too_old(replica: &SupportedLevel, level: u16) -> Option<String> {
+    let SupportedLevel { id, peer, level: knows, .. } = replica;
     match knows {
         Some(knows) if *knows >= level => None,
         Some(knows) => Some(format!(

@@ -55,5 +55,5 @@ pub use place::does_not_last;
 #[cfg(feature = "simulated")]
 use simulated::sockets;
 pub use statemachine::REMOVED;
-pub use statemachine::apply::{are_labels, check_checkpoint_path};
+pub use statemachine::apply::{are_valid_labels, check_checkpoint_path};
 pub use statemachine::fit::is_unfit;

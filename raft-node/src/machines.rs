@@ -6,9 +6,9 @@ use proto::{error, reason, v1};
 use statemachine::record::Node;
 use statemachine::{JobId, MachineKey, NodeId, State, Token};
 use tonic::{Request, Status};
-use trust::Met;
+use trust::PeerInfo;
 
-use crate::people::Shown;
+use crate::people::PresentedCredentials;
 
 /// The machine behind an agent's call: the services find it in the request's extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,15 +22,15 @@ impl CallingMachine {
     /// An open cluster asks all agents for the join token.
     const OF_OPEN_CLUSTER: Self = Self { key: MachineKey::NONE, has_join_token: true };
 
-    pub(crate) fn behind<T>(request: &Request<T>) -> Self {
+    pub(crate) fn from_request<T>(request: &Request<T>) -> Self {
         request.extensions().get().copied().unwrap_or(Self::OF_OPEN_CLUSTER)
     }
 
     /// Finds out which machine calls a secure cluster. Refuses a removed one, whatever it asks for.
-    pub(crate) fn of(met: Option<&Met>, shown: &Shown, state: &State) -> Result<Self, Status> {
+    pub(crate) fn authenticate(met: Option<&PeerInfo>, shown: &PresentedCredentials, state: &State) -> Result<Self, Status> {
         let removed = |key: Option<[u8; 32]>| state.removed_machines.get(&MachineKey(key?));
         if let Some(machine) = removed(shown.key) {
-            return Err(error::refusal(reason::MACHINE_REMOVED, machine.told()));
+            return Err(error::refusal(reason::MACHINE_REMOVED, machine.rejection_message()));
         }
         if was_removed(met, state) {
             // Of a client, which finds another one.
@@ -74,7 +74,7 @@ impl CallingMachine {
 }
 
 /// Whether the machine at the other end of the connection was removed from the cluster.
-pub(crate) fn was_removed(met: Option<&Met>, state: &State) -> bool {
+pub(crate) fn was_removed(met: Option<&PeerInfo>, state: &State) -> bool {
     met.and_then(|met| met.key).is_some_and(|key| state.removed_machines.contains(&MachineKey(key)))
 }
 

@@ -13,7 +13,7 @@ use crate::replica::{Digest, Replica};
 use crate::{options, proposer};
 
 /// How long a transfer of leadership may take.
-const TRANSFER: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One replica of the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,7 +111,7 @@ impl Replica {
         let change = match known {
             Some(known) if known == peer => return Ok(self.members()),
             Some(_) if !met.taken_at.is_empty() => {
-                return Err(MemberError::Refused(options::twice(id, &met.taken_at, &peer.peer_addr)));
+                return Err(MemberError::Refused(options::duplicate_replica(id, &met.taken_at, &peer.peer_addr)));
             }
             Some(_) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
             None if self.inner.acquaintance.was_member(id, &peer).await => {
@@ -158,7 +158,7 @@ impl Replica {
         }
         // A replica that died a moment ago still counts as alive, and the change would begin but never end. So its
         // silence must show first.
-        tokio::time::sleep(upkeep::ALIVE).await;
+        tokio::time::sleep(upkeep::LIVENESS_TIMEOUT).await;
         if let Some(why) = self.leading(|metrics| loses_quorum(metrics, id))? {
             return Err(MemberError::Refused(why));
         }
@@ -188,7 +188,7 @@ impl Replica {
         let mut metrics = raft.metrics();
         let me = self.id();
         let moved = metrics.wait_until(|metrics| metrics.current_leader.is_some_and(|leader| leader != me));
-        match tokio::time::timeout(TRANSFER, moved).await {
+        match tokio::time::timeout(TRANSFER_TIMEOUT, moved).await {
             Ok(Ok(metrics)) => match metrics.current_leader.filter(|leader| chosen.is_some() && *leader != to) {
                 Some(other) => {
                     let (to, other) = (self.called(to), self.called(other));

@@ -99,7 +99,7 @@ pub enum StartError {
     Key { path: PathBuf, what: String },
     #[error("{}", removed(*replica))]
     Removed { replica: u64 },
-    #[error("{}", twice(*replica, there, here))]
+    #[error("{}", duplicate_replica(*replica, there, here))]
     Twice { replica: u64, there: String, here: String },
     #[error("could not join through {addr}: {source}")]
     Join { addr: String, source: proto::Error },
@@ -126,7 +126,7 @@ pub(crate) fn internal(doing: &'static str) -> impl FnOnce(String) -> StartError
 }
 
 /// The error of a replica that must stop because another process has its id.
-pub(crate) fn twice(id: u64, there: &str, here: &str) -> String {
+pub(crate) fn duplicate_replica(id: u64, there: &str, here: &str) -> String {
     format!(
         "replica {id} runs at {there} already, and this process at {here} has the same id: one of the two directories is a copy of the other. \
          To go on here, stop the process there first; for a cluster of its own, restore a snapshot: ares cluster snapshot restore"
@@ -142,7 +142,7 @@ pub(crate) fn removed(id: u64) -> String {
 }
 
 /// A client of the group behind an address.
-pub(crate) fn group(addr: &str, cluster: &str, token: &Secret, tls: Option<Tls>) -> Result<proto::Client, StartError> {
+pub(crate) fn group_client(addr: &str, cluster: &str, token: &Secret, tls: Option<Tls>) -> Result<proto::Client, StartError> {
     let failed = |source| StartError::Join { addr: addr.to_owned(), source };
     let identity = proto::Identity::new(cluster, token.expose()).map_err(failed)?.trusting(tls);
     Ok(proto::Client::new(vec![addr.to_owned()], identity))

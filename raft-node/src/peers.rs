@@ -7,7 +7,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::identity::{Home, IdentityError};
+use crate::identity::{DataDir, IdentityError};
 use crate::raft::types::Peer;
 
 pub(crate) const FILE: &str = "members.json";
@@ -21,7 +21,7 @@ struct Stored {
 }
 
 /// Replaces the file.
-pub fn note(home: &Home, members: &BTreeMap<u64, Peer>) -> Result<(), IdentityError> {
+pub fn save_members(home: &DataDir, members: &BTreeMap<u64, Peer>) -> Result<(), IdentityError> {
     let stored = members.iter().map(|(id, peer)| Stored {
         id: id.to_string(),
         peer_addr: peer.peer_addr.clone(),
@@ -33,7 +33,7 @@ pub fn note(home: &Home, members: &BTreeMap<u64, Peer>) -> Result<(), IdentityEr
 }
 
 /// The members noted last; empty, with a warning, if the file can't be read.
-pub fn noted(home: &Home) -> BTreeMap<u64, Peer> {
+pub fn load_members(home: &DataDir) -> BTreeMap<u64, Peer> {
     let path = home.dir().join(FILE);
     let read = match fs::read(&path) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => return BTreeMap::new(),
@@ -58,13 +58,13 @@ mod tests {
     #[test]
     fn members_are_read_as_they_were_noted() {
         let dir = tempfile::tempdir().expect("a directory");
-        let home = Home::lock(dir.path()).expect("locked");
-        assert!(noted(&home).is_empty());
+        let home = DataDir::lock(dir.path()).expect("locked");
+        assert!(load_members(&home).is_empty());
         let peer = |port| Peer { peer_addr: format!("127.0.0.1:{port}"), api_addr: "localhost:1".to_owned() };
         let members = BTreeMap::from([(u64::MAX, peer(1)), (7, peer(2))]);
-        note(&home, &members).expect("written");
-        assert_eq!(noted(&home), members);
+        save_members(&home, &members).expect("written");
+        assert_eq!(load_members(&home), members);
         fs::write(dir.path().join(FILE), "[{").expect("damaged");
-        assert!(noted(&home).is_empty());
+        assert!(load_members(&home).is_empty());
     }
 }

@@ -13,7 +13,7 @@ use statemachine::sight::Reader;
 use statemachine::{Cmd, JobId, Outcome, State, Token};
 use tonic::codegen::http::{HeaderMap, HeaderValue, header::AUTHORIZATION};
 use tonic::{Code, Status};
-use trust::{AccessToken, Account, Met, Pass, Via, accounts};
+use trust::{AccessToken, Account, PeerInfo, Pass, Via, accounts};
 
 use crate::passes;
 use crate::replica::Replica;
@@ -24,17 +24,17 @@ pub struct Person {
     pub name: String,
     /// The lower one of the person's and the token's.
     pub role: Role,
-    pub by: By,
+    pub by: AuthMethod,
 }
 
 impl Person {
     /// Whether the proof still holds, and the person still has a role.
     pub(crate) fn is_known(&self, state: &State, now_ms: u64) -> bool {
         let holds = match &self.by {
-            By::Account | By::Key => true,
-            By::Job(_, attempt) => state.leases.contains(attempt),
+            AuthMethod::Account | AuthMethod::Key => true,
+            AuthMethod::Job(_, attempt) => state.leases.contains(attempt),
             // By the secret, since a new token can take the name of a revoked one.
-            By::Login(_, secret) | By::Token(_, secret) => {
+            AuthMethod::Login(_, secret) | AuthMethod::Token(_, secret) => {
                 state.token_of(secret).is_some_and(|(_, token)| token.ends_ms > now_ms)
             }
         };
@@ -48,7 +48,7 @@ impl Person {
 
 /// How the cluster knows a person.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum By {
+pub enum AuthMethod {
     Account,
     /// An access token: its name, and the hash of its secret.
     Token(String, [u8; 32]),
@@ -63,29 +63,29 @@ pub enum By {
 impl std::fmt::Display for Person {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.by {
-            By::Account => write!(f, "{} (by the account on a replica's machine)", self.name),
-            By::Token(token, _) => write!(f, "{} (by the token {token:?})", self.name),
-            By::Job(job, _) => write!(f, "{} (by the pass of job {job})", self.name),
-            By::Login(machine, _) => write!(f, "{} (by the account on {machine})", self.name),
-            By::Key => write!(f, "{} (by the cluster's join token or key)", self.name),
+            AuthMethod::Account => write!(f, "{} (by the account on a replica's machine)", self.name),
+            AuthMethod::Token(token, _) => write!(f, "{} (by the token {token:?})", self.name),
+            AuthMethod::Job(job, _) => write!(f, "{} (by the pass of job {job})", self.name),
+            AuthMethod::Login(machine, _) => write!(f, "{} (by the account on {machine})", self.name),
+            AuthMethod::Key => write!(f, "{} (by the cluster's join token or key)", self.name),
         }
     }
 }
 
-impl By {
+impl AuthMethod {
     /// Where persons have all of their rights that call with fewer.
     fn more(&self) -> &'static str {
         match self {
-            By::Job(..) => "as you are outside of your jobs",
-            By::Login(..) => "as you are with a token, which ares login gets",
-            By::Account | By::Token(..) | By::Key => "as you are without this token",
+            AuthMethod::Job(..) => "as you are outside of your jobs",
+            AuthMethod::Login(..) => "as you are with a token, which ares login gets",
+            AuthMethod::Account | AuthMethod::Token(..) | AuthMethod::Key => "as you are without this token",
         }
     }
 }
 
 /// A refusal of the state machine, which knows the caller's name alone. If a right was missing, it also tells how the
 /// name was proven.
-pub(crate) fn explained(refusal: Status, person: Option<&Person>) -> Status {
+pub(crate) fn explain_rejection(refusal: Status, person: Option<&Person>) -> Status {
     let Some(person) = person.filter(|_| refusal.code() == Code::PermissionDenied) else { return refusal };
     let failure = Failure::from(refusal.clone());
     match reason::find(&failure.reason) {
@@ -107,7 +107,7 @@ fn one(role: Role) -> String {
 
 /// What a call shows for its caller.
 #[derive(Debug, Default)]
-pub(crate) struct Shown {
+pub(crate) struct PresentedCredentials {
     pub(crate) machine: Option<trust::Role>,
     /// By what the cluster knows this machine.
     pub(crate) key: Option<[u8; 32]>,
@@ -120,9 +120,9 @@ pub(crate) struct Shown {
     pub(crate) join_token: Option<bool>,
 }
 
-impl Shown {
+impl PresentedCredentials {
     /// Without the join token. A replica that passes on a call says what its client showed.
-    pub(crate) fn by(met: Option<&Met>, headers: &HeaderMap) -> Self {
+    pub(crate) fn from_request(met: Option<&PeerInfo>, headers: &HeaderMap) -> Self {
         let machine = machine(met);
         let (machine, key, account) = match headers.get(PROVEN).filter(|_| machine == Some(trust::Role::Replica)) {
             Some(passed_on) => read(passed_on),
@@ -142,14 +142,14 @@ impl Shown {
 
     /// The person behind the call. A token goes before the account, so that a script can do with less than its owner's
     /// rights. The join token is shown only by calls that mean it.
-    pub(crate) fn person(&self, state: &State, now_ms: u64) -> Result<Person, Status> {
+    pub(crate) fn authenticate(&self, state: &State, now_ms: u64) -> Result<Person, Status> {
         if self.join_token == Some(true) || self.machine == Some(trust::Role::Replica) {
-            return Ok(Person { name: ROOT.to_owned(), role: Role::Admin, by: By::Key });
+            return Ok(Person { name: ROOT.to_owned(), role: Role::Admin, by: AuthMethod::Key });
         }
         let login = |what: String| error::refusal(reason::LOGIN_NEEDED, what);
         if let Some(pass) = &self.pass {
             let person =
-                pass.as_ref().map_err(|why| (*why).to_owned()).and_then(|pass| passes::person(pass, state, now_ms));
+                pass.as_ref().map_err(|why| (*why).to_owned()).and_then(|pass| passes::authenticate_pass(pass, state, now_ms));
             return person.map_err(login);
         }
         if let Some(text) = &self.token {
@@ -162,7 +162,7 @@ impl Shown {
                 return Err(login(format!("the token {name:?} ended {ago} ago; it stood for {user}")));
             }
             let role = known.role.min(state.role_of(&known.user));
-            return Ok(Person { name: known.user.clone(), role, by: By::Token(name.to_owned(), known.secret) });
+            return Ok(Person { name: known.user.clone(), role, by: AuthMethod::Token(name.to_owned(), known.secret) });
         }
         let Some(Account { name, is_system }) = self.account.as_ref().filter(|_| self.machine.is_none()) else {
             return Err(login("the call has no token; accounts count only on a replica's machine, and not over HTTP with --public-url".to_owned()));
@@ -173,7 +173,7 @@ impl Shown {
                 format!("{name} is a system account, which has no role unless an admin, such as {admin}, gives it one");
             return Err(login(what));
         }
-        Ok(Person { name: name.to_string(), role: state.role_of(name), by: By::Account })
+        Ok(Person { name: name.to_string(), role: state.role_of(name), by: AuthMethod::Account })
     }
 }
 
@@ -184,7 +184,7 @@ pub(crate) async fn name_missing_founder(replica: Replica) {
     if !replica.is_secure() || replica.leadership().wait_for(Option::is_some).await.is_err() {
         return;
     }
-    if replica.look(|state| state.people.is_empty()) {
+    if replica.with_state(|state| state.people.is_empty()) {
         if replica.level() < 2 {
             replica.begin_at_newest_level().await;
         }
@@ -198,8 +198,8 @@ impl Replica {
         if !self.is_secure() {
             return;
         }
-        const WAITS: Duration = Duration::from_secs(30);
-        let name = accounts::own().unwrap_or_else(|| ROOT.to_owned());
+        const FIRST_ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
+        let name = accounts::current_account().unwrap_or_else(|| ROOT.to_owned());
         let body = Command::SetPerson { name: name.clone(), role: Role::Admin };
         let began = Instant::now();
         loop {
@@ -207,7 +207,7 @@ impl Replica {
             match named {
                 Ok((Outcome::Done(_), _)) => return,
                 // On a busy machine a vote or a write can take seconds.
-                Err(_) if began.elapsed() < WAITS => tokio::time::sleep(Duration::from_millis(100)).await,
+                Err(_) if began.elapsed() < FIRST_ADMIN_TIMEOUT => tokio::time::sleep(Duration::from_millis(100)).await,
                 refused => {
                     tracing::warn!(
                         ?refused,
@@ -221,7 +221,7 @@ impl Replica {
 }
 
 /// The role that a machine's certificate proved.
-pub(crate) fn machine(met: Option<&Met>) -> Option<trust::Role> {
+pub(crate) fn machine(met: Option<&PeerInfo>) -> Option<trust::Role> {
     match met?.via {
         Via::Tls(role) => role,
         Via::Plain | Via::Exposed => None,
@@ -229,7 +229,7 @@ pub(crate) fn machine(met: Option<&Met>) -> Option<trust::Role> {
 }
 
 /// What a replica says of a client whose call it passes on. Tokens pass on by themselves.
-pub(crate) fn passed_on(met: Option<&Met>) -> HeaderValue {
+pub(crate) fn passed_on(met: Option<&PeerInfo>) -> HeaderValue {
     if let Some(machine) = machine(met) {
         let key = met.and_then(|met| met.key).map(|key| trust::hex(&key)).unwrap_or_default();
         return HeaderValue::try_from(format!("{} {key}", machine.name())).expect("plain ASCII");
@@ -257,11 +257,11 @@ fn read(said: &HeaderValue) -> (Option<trust::Role>, Option<[u8; 32]>, Option<Ac
 }
 
 /// The person behind the call, if its rule asks for one; or the refusal.
-pub(crate) fn judge(rpc: Rpc, shown: &Shown, state: &State, now_ms: u64) -> Result<Option<Person>, Status> {
+pub(crate) fn authorize(rpc: Rpc, shown: &PresentedCredentials, state: &State, now_ms: u64) -> Result<Option<Person>, Status> {
     let needed = match rpc.rule().caller {
         Caller::Anyone => return Ok(None),
         // `api::checkpoints` decides, since it depends on the attempt.
-        Caller::Attempt => return Ok(shown.person(state, now_ms).ok()),
+        Caller::Attempt => return Ok(shown.authenticate(state, now_ms).ok()),
         // The output of a job in a partner cluster takes a permit, as at an agent.
         _ if matches!(rpc, Rpc::AgentLogsReadLog | Rpc::AgentFilesFetchFiles) => return Ok(None),
         Caller::Machine | Caller::Invited | Caller::Replica => {
@@ -279,7 +279,7 @@ pub(crate) fn judge(rpc: Rpc, shown: &Shown, state: &State, now_ms: u64) -> Resu
     if shown.join_token == Some(false) && !is_replica && rpc.rule().proof.is_token(state.meta.level) {
         join_token(shown)?;
     }
-    let person = shown.person(state, now_ms)?;
+    let person = shown.authenticate(state, now_ms)?;
     if person.role >= needed {
         return Ok(Some(person));
     }
@@ -291,7 +291,7 @@ pub(crate) fn judge(rpc: Rpc, shown: &Shown, state: &State, now_ms: u64) -> Resu
     Err(error::refusal(reason::ROLE_NEEDED, format!("you are {person}, {is}; this takes {}, {way}", one(needed))))
 }
 
-fn join_token(shown: &Shown) -> Result<(), Status> {
+fn join_token(shown: &PresentedCredentials) -> Result<(), Status> {
     let what = match shown.join_token {
         Some(true) => return Ok(()),
         Some(false) => "the join token is not this cluster's",
@@ -335,19 +335,19 @@ mod tests {
         state
     }
 
-    fn account(name: &str) -> Shown {
+    fn account(name: &str) -> PresentedCredentials {
         let account = Account { name: name.into(), is_system: name == "www-data" };
-        Shown { account: Some(account), ..Shown::default() }
+        PresentedCredentials { account: Some(account), ..PresentedCredentials::default() }
     }
 
     #[test]
     fn each_caller_gets_what_its_role_allows() {
         let token = AccessToken::new("0".repeat(32).parse().expect("a fingerprint"), "1".repeat(32));
         let state = state(&token);
-        let by_token = || Shown { token: Some(token.expose().into()), ..account("root") };
-        let stranger = || Shown { token: Some(token.expose().replace('1', "2").into()), ..Shown::default() };
-        let machine = |role| Shown { machine: Some(role), ..account("root") };
-        let secret = |is_right| Shown { join_token: Some(is_right), ..Shown::default() };
+        let by_token = || PresentedCredentials { token: Some(token.expose().into()), ..account("root") };
+        let stranger = || PresentedCredentials { token: Some(token.expose().replace('1', "2").into()), ..PresentedCredentials::default() };
+        let machine = |role| PresentedCredentials { machine: Some(role), ..account("root") };
+        let secret = |is_right| PresentedCredentials { join_token: Some(is_right), ..PresentedCredentials::default() };
         let (login, role, join) = ("LOGIN_NEEDED", "ROLE_NEEDED", "JOIN_TOKEN_REFUSED");
         let calls = [
             Rpc::ClusterStatus,
@@ -358,7 +358,7 @@ mod tests {
             Rpc::AgentsRegister,
         ];
         for (shown, refused) in [
-            (Shown::default(), ["", login, login, login, login, join]),
+            (PresentedCredentials::default(), ["", login, login, login, login, join]),
             (account("www-data"), ["", login, login, login, login, join]),
             (account("mallory"), ["", role, role, role, role, join]),
             (account("alice"), ["", "", "", role, role, join]),
@@ -369,15 +369,15 @@ mod tests {
             (machine(trust::Role::Agent), ["", login, login, login, login, ""]),
             (machine(trust::Role::Replica), ["", "", "", "", "", ""]),
             (secret(true), ["", "", "", "", "", ""]),
-            (Shown { join_token: Some(true), ..stranger() }, ["", "", "", "", "", ""]),
+            (PresentedCredentials { join_token: Some(true), ..stranger() }, ["", "", "", "", "", ""]),
             (secret(false), ["", login, login, login, join, join]),
         ] {
-            let judged = calls.map(|rpc| judge(rpc, &shown, &state, 2).map_err(|no| Failure::from(no).reason));
+            let judged = calls.map(|rpc| authorize(rpc, &shown, &state, 2).map_err(|no| Failure::from(no).reason));
             assert_eq!(judged.map(|judged| judged.err().unwrap_or_default()), refused, "{shown:?}");
         }
-        let late = judge(Rpc::JobsGetJob, &by_token(), &state, 3 * HOUR_MS).expect_err("it ended");
+        let late = authorize(Rpc::JobsGetJob, &by_token(), &state, 3 * HOUR_MS).expect_err("it ended");
         assert!(late.message().contains("\"grafana\" ended"), "{late}");
-        let said = |rpc| judge(rpc, &by_token(), &state, 2).expect_err("a viewer's").message().to_owned();
+        let said = |rpc| authorize(rpc, &by_token(), &state, 2).expect_err("a viewer's").message().to_owned();
         let alice = "you are alice (by the token \"grafana\"), a viewer; this takes";
         assert_eq!(
             said(Rpc::ClusterSetNodeAdmin),
@@ -388,7 +388,7 @@ mod tests {
 
     #[test]
     fn a_replica_passes_on_who_called_it() {
-        let met = |via, account| Met { from: None, via, key: None, account };
+        let met = |via, account| PeerInfo { from: None, via, key: None, account };
         let alice = Some(Account { name: "alice".into(), is_system: false });
         let ares = Some(Account { name: "ares-müller".into(), is_system: true });
         let replica = met(Via::Tls(Some(trust::Role::Replica)), None);
@@ -396,7 +396,7 @@ mod tests {
             (met(Via::Plain, alice.clone()), None, alice),
             (met(Via::Tls(None), ares.clone()), None, ares),
             (
-                Met { key: Some([7; 32]), ..met(Via::Tls(Some(trust::Role::Agent)), None) },
+                PeerInfo { key: Some([7; 32]), ..met(Via::Tls(Some(trust::Role::Agent)), None) },
                 Some(trust::Role::Agent),
                 None,
             ),
@@ -404,10 +404,10 @@ mod tests {
         ] {
             let headers: HeaderMap =
                 [(PROVEN.parse().expect("a name"), passed_on(Some(&client)))].into_iter().collect();
-            let shown = Shown::by(Some(&replica), &headers);
+            let shown = PresentedCredentials::from_request(Some(&replica), &headers);
             assert_eq!((shown.machine, shown.key, &shown.account), (machine, client.key, &account), "{client:?}");
             // Only replicas are believed.
-            let shown = Shown::by(Some(&met(Via::Tls(None), None)), &headers);
+            let shown = PresentedCredentials::from_request(Some(&met(Via::Tls(None), None)), &headers);
             assert_eq!((shown.machine, shown.account), (None, None), "{client:?}");
         }
     }

@@ -26,13 +26,13 @@ use crate::identity::IDENTITY;
 pub const LOG_DIR: &str = "log";
 const FILE: &str = "PLACE";
 /// The log's files as an orderly end left them.
-const REST: &str = "PLACE.rest";
+const SHUTDOWN_FILE: &str = "PLACE.rest";
 /// A replica writes a file and renames it within this many nanoseconds, unless the disk hangs.
-const AT_ONCE: u64 = 3_000_000_000;
+const RENAME_TOLERANCE_NS: u64 = 3_000_000_000;
 
 /// What the directory is to its replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum DirOrigin {
     /// The replica wrote it here.
     Own,
     /// It was copied or restored, or a reboot may have set it back.
@@ -101,7 +101,7 @@ fn may_be_set_back(dir: &Path, noted: Option<String>) -> bool {
 }
 
 /// What the directory is to its replica; changes nothing.
-pub fn of(dir: &Path) -> io::Result<Place> {
+pub fn detect(dir: &Path) -> io::Result<DirOrigin> {
     let (settled, boot) = match settled(dir)? {
         Ok(settled) => settled,
         Err(place) => return Ok(place),
@@ -110,23 +110,23 @@ pub fn of(dir: &Path) -> io::Result<Place> {
     let is_own =
         |file: &LogFile| !file.is_touched(settled) || rested.get(&file.name) == Some(&(file.written, file.bytes));
     let is_whole = files.is_empty() || files.iter().all(is_own) && !may_be_set_back(dir, boot);
-    Ok(if is_whole { Place::Own } else { Place::Copy })
+    Ok(if is_whole { DirOrigin::Own } else { DirOrigin::Copy })
 }
 
 /// When the directory was noted as the replica's own, and in which boot, if `PLACE` is still the file written then.
-fn settled(dir: &Path) -> io::Result<Result<(u64, Option<String>), Place>> {
+fn settled(dir: &Path) -> io::Result<Result<(u64, Option<String>), DirOrigin>> {
     let file = match File::open(dir.join(FILE)) {
         Ok(file) => file,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Err(Place::Unknown)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Err(DirOrigin::Unknown)),
         Err(error) => return Err(error),
     };
     let noted: Option<Note> = serde_json::from_reader(&file).ok();
     let (found, meta) = (Mark::of(&file)?, file.metadata()?);
     // `PLACE` is written once, when it is created: a later modification time means that it was overwritten.
     let settled = found.made.unwrap_or_else(|| changed(&meta));
-    let is_untouched = written(&meta).saturating_sub(settled) <= AT_ONCE;
+    let is_untouched = written(&meta).saturating_sub(settled) <= RENAME_TOLERANCE_NS;
     let own = noted.filter(|noted| noted.mark.is_same(&found) && is_untouched);
-    Ok(own.map(|noted| (settled, noted.boot)).ok_or(Place::Copy))
+    Ok(own.map(|noted| (settled, noted.boot)).ok_or(DirOrigin::Copy))
 }
 
 fn nanos(seconds: i64, nanos: i64) -> u64 {
@@ -153,7 +153,7 @@ impl LogFile {
     /// Whether the file may have been restored since the directory was settled. A backup that resets access times, a
     /// hard link, and a new owner or mode look the same.
     fn is_touched(&self, settled: u64) -> bool {
-        self.changed > settled && self.changed.saturating_sub(self.written) > AT_ONCE
+        self.changed > settled && self.changed.saturating_sub(self.written) > RENAME_TOLERANCE_NS
     }
 }
 
@@ -183,18 +183,18 @@ fn files(dir: &Path) -> io::Result<Vec<LogFile>> {
 
 /// Modification times of the log's files, as the running replica saw them.
 #[derive(Default)]
-pub struct Seen(BTreeMap<String, u64>);
+pub struct ObservedMtimes(BTreeMap<String, u64>);
 
-impl Seen {
+impl ObservedMtimes {
     /// Settles the directory again if files of the log were touched, but none was restored: an older copy brings back
     /// an older modification time. Returns whether it did.
-    pub fn look(&mut self, dir: &Path) -> io::Result<bool> {
+    pub fn refresh(&mut self, dir: &Path) -> io::Result<bool> {
         let Ok((settled, _)) = settled(dir)? else { return Ok(false) };
         let (touched, untouched): (Vec<_>, Vec<_>) = files(dir)?.into_iter().partition(|file| file.is_touched(settled));
         let is_whole = |file: &LogFile| self.0.get(&file.name).is_some_and(|seen| file.written >= *seen);
         let only_touched = !touched.is_empty() && touched.iter().all(is_whole);
         if only_touched {
-            settle(dir)?;
+            mark_original(dir)?;
         }
         for file in untouched {
             let seen = self.0.entry(file.name).or_default();
@@ -215,17 +215,17 @@ struct Rest {
 }
 
 /// Notes the log's files at an orderly end. Nothing may be written after this.
-pub fn rest(dir: &Path) -> io::Result<()> {
-    if of(dir)? != Place::Own {
+pub fn record_clean_shutdown(dir: &Path) -> io::Result<()> {
+    if detect(dir)? != DirOrigin::Own {
         return Ok(());
     }
     let files: BTreeMap<_, _> = files(dir)?.into_iter().map(|file| (file.name, (file.written, file.bytes))).collect();
-    write_marked(dir, REST, |mark| serde_json::to_vec(&Rest { mark, files }))
+    write_marked(dir, SHUTDOWN_FILE, |mark| serde_json::to_vec(&Rest { mark, files }))
 }
 
 /// Empty without a note, or if it is not this directory's own.
 fn rested(dir: &Path) -> io::Result<BTreeMap<String, (u64, u64)>> {
-    let file = match File::open(dir.join(REST)) {
+    let file = match File::open(dir.join(SHUTDOWN_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
         // Without the note the directory could look copied.
         opened => opened?,
@@ -236,13 +236,13 @@ fn rested(dir: &Path) -> io::Result<BTreeMap<String, (u64, u64)>> {
     Ok(own.map(|rest| rest.files).unwrap_or_default())
 }
 
-/// [`of`] at a start. Removes the note of an orderly end, which is wrong once the replica writes again.
-pub fn wake(dir: &Path) -> io::Result<Place> {
-    let found = of(dir)?;
-    let rest = dir.join(REST);
+/// [`detect`] at a start. Removes the note of an orderly end, which is wrong once the replica writes again.
+pub fn detect_at_startup(dir: &Path) -> io::Result<DirOrigin> {
+    let found = detect(dir)?;
+    let rest = dir.join(SHUTDOWN_FILE);
     if rest.exists() {
-        if found == Place::Own
-            && let Err(error) = settle(dir)
+        if found == DirOrigin::Own
+            && let Err(error) = mark_original(dir)
         {
             tracing::warn!(dir = %dir.display(), %error, "where the directory lies was not noted");
         }
@@ -253,7 +253,7 @@ pub fn wake(dir: &Path) -> io::Result<Place> {
 }
 
 /// Notes the directory as the replica's own, with its present files and place.
-pub fn settle(dir: &Path) -> io::Result<()> {
+pub fn mark_original(dir: &Path) -> io::Result<()> {
     write_marked(dir, FILE, |mark| serde_json::to_vec(&Note { mark, boot: boot() }))
 }
 
@@ -285,7 +285,7 @@ mod tests {
         fs::create_dir(dir.join(LOG_DIR)).expect("made");
         fs::write(&segment, "entries").expect("written");
         set_back(&segment, 10);
-        settle(dir).expect("noted");
+        mark_original(dir).expect("noted");
         std::thread::sleep(Duration::from_millis(20));
         segment
     }
@@ -299,16 +299,16 @@ mod tests {
     fn a_running_replica_tells_a_backup_from_a_copy() {
         let dir = tempfile::tempdir().expect("a directory");
         let (dir, segment) = (dir.path(), settled_log(dir.path()));
-        let mut seen = Seen::default();
-        assert!(!seen.look(dir).expect("read"));
+        let mut seen = ObservedMtimes::default();
+        assert!(!seen.refresh(dir).expect("read"));
         fs::hard_link(&segment, dir.join("backup")).expect("linked");
-        assert_eq!(of(dir).expect("read"), Place::Copy, "by the count of links alone");
-        assert!(seen.look(dir).expect("read"));
-        assert_eq!(of(dir).expect("read"), Place::Own);
+        assert_eq!(detect(dir).expect("read"), DirOrigin::Copy, "by the count of links alone");
+        assert!(seen.refresh(dir).expect("read"));
+        assert_eq!(detect(dir).expect("read"), DirOrigin::Own);
         std::thread::sleep(Duration::from_millis(20));
         set_back(&segment, 86_400);
-        assert!(!seen.look(dir).expect("read") && !seen.look(dir).expect("read"));
-        assert_eq!(of(dir).expect("read"), Place::Copy, "an older one");
+        assert!(!seen.refresh(dir).expect("read") && !seen.refresh(dir).expect("read"));
+        assert_eq!(detect(dir).expect("read"), DirOrigin::Copy, "an older one");
     }
 
     #[test]
@@ -318,18 +318,18 @@ mod tests {
         if Mark::of(&File::open(&segment).expect("there")).expect("read").made.is_none() {
             return;
         }
-        rest(dir).expect("noted");
+        record_clean_shutdown(dir).expect("noted");
         fs::hard_link(&segment, dir.join("backup")).expect("linked");
-        assert_eq!(wake(dir).expect("read"), Place::Own);
-        assert_eq!(of(dir).expect("read"), Place::Own, "it is settled anew");
+        assert_eq!(detect_at_startup(dir).expect("read"), DirOrigin::Own);
+        assert_eq!(detect(dir).expect("read"), DirOrigin::Own, "it is settled anew");
         std::thread::sleep(Duration::from_millis(20));
-        rest(dir).expect("noted");
-        fs::copy(dir.join(REST), dir.join("older")).expect("copied");
-        assert_eq!(wake(dir).expect("read"), Place::Own);
+        record_clean_shutdown(dir).expect("noted");
+        fs::copy(dir.join(SHUTDOWN_FILE), dir.join("older")).expect("copied");
+        assert_eq!(detect_at_startup(dir).expect("read"), DirOrigin::Own);
         std::thread::sleep(Duration::from_millis(20));
         set_back(&segment, 20);
-        fs::rename(dir.join("older"), dir.join(REST)).expect("put back");
-        assert_eq!(wake(dir).expect("read"), Place::Copy);
+        fs::rename(dir.join("older"), dir.join(SHUTDOWN_FILE)).expect("put back");
+        assert_eq!(detect_at_startup(dir).expect("read"), DirOrigin::Copy);
     }
 
     #[test]
@@ -337,21 +337,21 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (first, copy, moved) = (dir.path().join("first"), dir.path().join("copy"), dir.path().join("moved"));
         fs::create_dir(&first).expect("made");
-        assert_eq!(of(&first).expect("read"), Place::Unknown);
-        settle(&first).expect("noted");
-        assert_eq!(of(&first).expect("read"), Place::Own);
+        assert_eq!(detect(&first).expect("read"), DirOrigin::Unknown);
+        mark_original(&first).expect("noted");
+        assert_eq!(detect(&first).expect("read"), DirOrigin::Own);
 
         let copied = std::process::Command::new("cp").arg("-a").args([&first, &copy]).status().expect("cp runs");
         assert!(copied.success());
-        assert_eq!(of(&copy).expect("read"), Place::Copy);
+        assert_eq!(detect(&copy).expect("read"), DirOrigin::Copy);
         fs::rename(&first, &moved).expect("renamed");
-        assert_eq!(of(&moved).expect("read"), Place::Own, "it was moved, not copied");
+        assert_eq!(detect(&moved).expect("read"), DirOrigin::Own, "it was moved, not copied");
         fs::rename(&copy, &first).expect("put back");
-        assert_eq!(of(&first).expect("read"), Place::Copy);
-        settle(&first).expect("noted");
-        assert_eq!(of(&first).expect("read"), Place::Own);
+        assert_eq!(detect(&first).expect("read"), DirOrigin::Copy);
+        mark_original(&first).expect("noted");
+        assert_eq!(detect(&first).expect("read"), DirOrigin::Own);
         fs::write(first.join(FILE), "").expect("damaged");
-        assert_eq!(of(&first).expect("read"), Place::Copy);
+        assert_eq!(detect(&first).expect("read"), DirOrigin::Copy);
     }
 
     #[test]
@@ -360,9 +360,9 @@ mod tests {
         let segment = dir.path().join(LOG_DIR).join("1.log");
         fs::create_dir(dir.path().join(LOG_DIR)).expect("made");
         fs::write(&segment, "entries").expect("written");
-        settle(dir.path()).expect("noted");
+        mark_original(dir.path()).expect("noted");
         fs::write(&segment, "entries and more").expect("written");
-        assert_eq!(of(dir.path()).expect("read"), Place::Own);
+        assert_eq!(detect(dir.path()).expect("read"), DirOrigin::Own);
         // As cp -a, tar and rsync restore files, `PLACE` included.
         fs::write(&segment, "entries").expect("written");
         let yesterday = SystemTime::now() - Duration::from_secs(86_400);
@@ -372,9 +372,9 @@ mod tests {
             (dir.path().join(FILE), fs::metadata(dir.path().join(FILE)).and_then(|it| it.modified()).expect("known"));
         fs::write(&place, fs::read(&place).expect("read")).expect("written");
         File::options().append(true).open(&place).and_then(|file| file.set_modified(made)).expect("set back");
-        assert_eq!(of(dir.path()).expect("read"), Place::Copy);
-        settle(dir.path()).expect("noted");
-        assert_eq!(of(dir.path()).expect("read"), Place::Own, "the group has brought it up to date");
+        assert_eq!(detect(dir.path()).expect("read"), DirOrigin::Copy);
+        mark_original(dir.path()).expect("noted");
+        assert_eq!(detect(dir.path()).expect("read"), DirOrigin::Own, "the group has brought it up to date");
         // As cp -r copies files.
         let later = SystemTime::now() + Duration::from_secs(60);
         File::options()
@@ -382,7 +382,7 @@ mod tests {
             .open(dir.path().join(FILE))
             .and_then(|file| file.set_modified(later))
             .expect("set");
-        assert_eq!(of(dir.path()).expect("read"), Place::Copy);
+        assert_eq!(detect(dir.path()).expect("read"), DirOrigin::Copy);
     }
 
     /// As an overlay over the disk of the installation day: all files are there, as they were then.
@@ -392,16 +392,16 @@ mod tests {
         for root in [std::path::PathBuf::from("/dev/shm"), std::env::temp_dir()] {
             let Ok(root) = tempfile::tempdir_in(root) else { continue };
             let dir = root.path();
-            settle(dir).expect("noted");
+            mark_original(dir).expect("noted");
             let note = fs::read_to_string(dir.join(FILE)).expect("read");
             fs::write(dir.join(FILE), note.replace(&now, "an earlier boot")).expect("written");
-            assert_eq!(of(dir).expect("read"), Place::Own, "without a log nothing can be lost");
+            assert_eq!(detect(dir).expect("read"), DirOrigin::Own, "without a log nothing can be lost");
             fs::create_dir(dir.join(LOG_DIR)).expect("made");
             fs::write(dir.join(LOG_DIR).join("1.log"), "entries").expect("written");
             let lasts = does_not_last(dir).is_none();
-            assert_eq!(of(dir).expect("read"), if lasts { Place::Own } else { Place::Copy }, "{dir:?}");
-            settle(dir).expect("noted");
-            assert_eq!(of(dir).expect("read"), Place::Own, "a restart in the same boot is none");
+            assert_eq!(detect(dir).expect("read"), if lasts { DirOrigin::Own } else { DirOrigin::Copy }, "{dir:?}");
+            mark_original(dir).expect("noted");
+            assert_eq!(detect(dir).expect("read"), DirOrigin::Own, "a restart in the same boot is none");
         }
     }
 

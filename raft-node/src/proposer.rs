@@ -21,35 +21,35 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 pub use self::preview::Preview;
 use self::preview::{Reader, may_start_a_job};
-use self::window::{Place, Window};
-use crate::clocks::Clocks;
+use self::window::{WindowSlot, Window};
+use crate::clocks::PeerClocks;
 use crate::leadership::Leadership;
 use crate::raft::Raft;
 use crate::raft::machine::Applied;
-use crate::raft::made::Made;
+use crate::raft::made::SubmittedJob;
 use crate::raft::types::{ApplyReply, Payload, Peer, TypeConfig};
 
 /// Most commands in one entry.
-pub const ENTRY_COMMANDS: usize = 1_000;
+pub const MAX_ENTRY_COMMANDS: usize = 1_000;
 /// Most bytes of commands in one entry. A larger command gets an entry of its own.
-pub const ENTRY_BYTES: usize = 128 << 10;
+pub const MAX_ENTRY_BYTES: usize = 128 << 10;
 /// Largest command, in bytes.
-pub const COMMAND_BYTES: usize = 320 << 10;
+pub const MAX_COMMAND_BYTES: usize = 320 << 10;
 /// The same for changes of clients' own keys: a value has up to 1.5 MiB.
-pub const TXN_BYTES: usize = 2 << 20;
+pub const MAX_TXN_BYTES: usize = 2 << 20;
 /// Commands that may wait for the proposer: a second's work of a fast disk. Further callers are told to try again.
-pub const QUEUE: usize = 65_536;
+pub const MAX_QUEUED_COMMANDS: usize = 65_536;
 /// After this time a refused caller may try again, in ms.
-const BUSY_RETRY_MS: u64 = 100;
+const BUSY_RETRY_DELAY_MS: u64 = 100;
 /// How long a caller waits for its command's answer. Afterwards the outcome is unknown to it.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a command has no outcome. Only after [`ProposeError::Unknown`] may it have taken effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("this replica does not lead{}", .0.as_ref().map(|(id, peer)| format!("; the leader is replica {id} at {}", peer.api_addr)).unwrap_or_default())]
     NotLeader(Option<(u64, Peer)>),
-    #[error("{QUEUE} commands wait already; come again in {retry_ms} ms")]
+    #[error("{MAX_QUEUED_COMMANDS} commands wait already; come again in {retry_ms} ms")]
     Busy { retry_ms: u64 },
     #[error("the image is too far behind the log: the disk is slower than the load; come again in {retry_ms} ms")]
     ImageBehind { retry_ms: u64 },
@@ -75,25 +75,25 @@ pub struct Obstacles {
 }
 
 /// A command's outcome, and the keyspace's revision after its entry.
-pub type Answer = Result<(Outcome, u64), ProposeError>;
+pub type ProposeResult = Result<(Outcome, u64), ProposeError>;
 /// The same, and the job that the outcome names.
-pub type WithJob = (Answer, Option<Made>);
-type Queued = Result<oneshot::Receiver<WithJob>, ProposeError>;
+pub type ResultWithJob = (ProposeResult, Option<SubmittedJob>);
+type Queued = Result<oneshot::Receiver<ResultWithJob>, ProposeError>;
 
-struct Waiting {
+struct PendingCommand {
     cmd: EncodedCmd,
     /// The only term in which the command may be proposed; `None`: any.
     term: Option<u64>,
     /// Lowest feature level for the command's entry.
     level: u16,
     may_start_a_job: bool,
-    answer: oneshot::Sender<WithJob>,
+    answer: oneshot::Sender<ResultWithJob>,
 }
 
 /// Lets callers propose commands. Clones share the queue.
 #[derive(Clone)]
 pub struct Proposer {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<PendingCommand>,
     leadership: watch::Receiver<Option<Leadership>>,
     obstacles: Obstacles,
     applied: watch::Receiver<Applied>,
@@ -106,13 +106,13 @@ pub struct Proposer {
 }
 
 /// Packs queued commands into entries, until the replica stops.
-pub struct Packer {
-    queue: mpsc::Receiver<Waiting>,
+pub struct Batcher {
+    queue: mpsc::Receiver<PendingCommand>,
     /// A command taken from the queue that did not fit into the last entry.
-    held: Option<Waiting>,
+    held: Option<PendingCommand>,
     leadership: watch::Receiver<Option<Leadership>>,
     applied: watch::Receiver<Applied>,
-    clocks: Clocks,
+    clocks: PeerClocks,
     window: Window,
     reader: Reader,
     raft: Raft,
@@ -133,12 +133,12 @@ impl Proposer {
         raft: Raft,
         leadership: watch::Receiver<Option<Leadership>>,
         applied: watch::Receiver<Applied>,
-        clocks: Clocks,
+        clocks: PeerClocks,
         obstacles: Obstacles,
-    ) -> (Self, Packer) {
-        let (sender, queue) = mpsc::channel(QUEUE);
+    ) -> (Self, Batcher) {
+        let (sender, queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
         let (window, reader) = (Window::default(), Reader::default());
-        let packer = Packer {
+        let packer = Batcher {
             queue,
             held: None,
             leadership: leadership.clone(),
@@ -164,11 +164,11 @@ impl Proposer {
 
     /// Refuses new commands, and waits until those under way have their answers.
     pub async fn close(&self, within: Duration) {
-        const LOOK: Duration = Duration::from_millis(5);
+        const POLL_INTERVAL: Duration = Duration::from_millis(5);
         self.closed.store(true, Ordering::Release);
         let drained = async {
-            while self.queue.capacity() < QUEUE || self.window.taken() > 0 {
-                tokio::time::sleep(LOOK).await;
+            while self.queue.capacity() < MAX_QUEUED_COMMANDS || self.window.taken() > 0 {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         if tokio::time::timeout(within, drained).await.is_err() {
@@ -177,37 +177,37 @@ impl Proposer {
     }
 
     /// Proposes one command and waits until it is applied.
-    pub async fn propose(&self, cmd: Cmd) -> Answer {
+    pub async fn propose(&self, cmd: Cmd) -> ProposeResult {
         self.propose_job(cmd).await.0
     }
 
     /// The same for a command that makes a job.
-    pub async fn propose_job(&self, cmd: Cmd) -> WithJob {
+    pub async fn propose_job(&self, cmd: Cmd) -> ResultWithJob {
         self.propose_within(cmd, None, None).await
     }
 
     /// Like [`Proposer::propose`], in an entry of this feature level, which raises the group to it.
-    pub(crate) async fn propose_at(&self, cmd: Cmd, level: u16) -> Answer {
+    pub(crate) async fn propose_at(&self, cmd: Cmd, level: u16) -> ProposeResult {
         self.propose_within(cmd, None, Some(level)).await.0
     }
 
     /// Like [`Proposer::propose`], for what a leader concluded in one term. The command never reaches the log in a
     /// later term, whose leader may know better: a node that was silent may have been heard since.
-    pub async fn propose_in(&self, cmd: Cmd, term: u64) -> Answer {
+    pub async fn propose_in(&self, cmd: Cmd, term: u64) -> ProposeResult {
         self.propose_within(cmd, Some(term), None).await.0
     }
 
-    async fn propose_within(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> WithJob {
+    async fn propose_within(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> ResultWithJob {
         let patiently = async { answer_of(self.ready().await.and_then(|()| self.enqueue(cmd, term, raise_to))).await };
-        tokio::time::timeout(PATIENCE, patiently).await.unwrap_or(UNKNOWN)
+        tokio::time::timeout(PROPOSE_TIMEOUT, patiently).await.unwrap_or(UNKNOWN)
     }
 
     /// Proposes commands in their order, and waits until all are applied. After an error of the whole none was proposed.
-    pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<WithJob>, ProposeError> {
-        let until = tokio::time::Instant::now() + PATIENCE;
+    pub async fn propose_all(&self, cmds: Vec<Cmd>) -> Result<Vec<ResultWithJob>, ProposeError> {
+        let until = tokio::time::Instant::now() + PROPOSE_TIMEOUT;
         tokio::time::timeout_at(until, self.ready()).await.unwrap_or(Err(ProposeError::Unknown))?;
         if self.queue.capacity() < cmds.len() {
-            return Err(ProposeError::Busy { retry_ms: BUSY_RETRY_MS });
+            return Err(ProposeError::Busy { retry_ms: BUSY_RETRY_DELAY_MS });
         }
         let queued: Vec<_> = cmds.into_iter().map(|cmd| self.enqueue(cmd, None, None)).collect();
         let (count, mut answers) = (queued.len(), Vec::with_capacity(queued.len()));
@@ -235,13 +235,13 @@ impl Proposer {
         }
         if *self.obstacles.image_behind.borrow() {
             self.behind.fetch_add(1, Ordering::Relaxed);
-            return Err(ProposeError::ImageBehind { retry_ms: BUSY_RETRY_MS });
+            return Err(ProposeError::ImageBehind { retry_ms: BUSY_RETRY_DELAY_MS });
         }
         Ok(())
     }
 
     fn enqueue(&self, cmd: Cmd, term: Option<u64>, raise_to: Option<u16>) -> Queued {
-        let limit = if matches!(cmd.body, Command::Txn(_)) { TXN_BYTES } else { COMMAND_BYTES };
+        let limit = if matches!(cmd.body, Command::Txn(_)) { MAX_TXN_BYTES } else { MAX_COMMAND_BYTES };
         let (may_start_a_job, cmd) = (may_start_a_job(&cmd.body), EncodedCmd::new(&cmd));
         if cmd.len() > limit {
             return Err(ProposeError::TooLarge { bytes: cmd.len(), limit });
@@ -252,9 +252,9 @@ impl Proposer {
             return Err(ProposeError::LevelTooOld { what, needs, level });
         }
         let (answer, answered) = oneshot::channel();
-        match self.queue.try_send(Waiting { cmd, term, level, may_start_a_job, answer }) {
+        match self.queue.try_send(PendingCommand { cmd, term, level, may_start_a_job, answer }) {
             Ok(()) => Ok(answered),
-            Err(mpsc::error::TrySendError::Full(_)) => Err(ProposeError::Busy { retry_ms: BUSY_RETRY_MS }),
+            Err(mpsc::error::TrySendError::Full(_)) => Err(ProposeError::Busy { retry_ms: BUSY_RETRY_DELAY_MS }),
             Err(mpsc::error::TrySendError::Closed(_)) => Err(ProposeError::Stopped),
         }
     }
@@ -281,9 +281,9 @@ impl Proposer {
     }
 }
 
-const UNKNOWN: WithJob = (Err(ProposeError::Unknown), None);
+const UNKNOWN: ResultWithJob = (Err(ProposeError::Unknown), None);
 
-async fn answer_of(queued: Queued) -> WithJob {
+async fn answer_of(queued: Queued) -> ResultWithJob {
     match queued {
         // The packer drops a command only when the replica stops, perhaps after it was proposed.
         Ok(answered) => answered.await.unwrap_or(UNKNOWN),
@@ -300,7 +300,7 @@ pub fn leader_hint(raft: &Raft) -> Option<(u64, Peer)> {
     Some((leader, peer.clone()))
 }
 
-impl Packer {
+impl Batcher {
     pub async fn run(mut self) {
         loop {
             let first = match self.held.take() {
@@ -328,18 +328,18 @@ impl Packer {
             refuse(late, &ProposeError::NotLeader(leader_hint(&self.raft)));
             if let Some(leadership) = leadership.filter(|_| !batch.is_empty()) {
                 let head = stamp(&leadership, &self.clocks, self.level_of(&batch));
-                let place = place.carrying(batch.len());
+                let place = place.with_commands(batch.len());
                 drop(tokio::spawn(propose(self.raft.clone(), leadership, head, batch, place)));
             }
         }
     }
 
-    fn level_of(&self, batch: &[Waiting]) -> u16 {
+    fn level_of(&self, batch: &[PendingCommand]) -> u16 {
         batch.iter().map(|waiting| waiting.level).fold(self.applied.borrow().level, u16::max)
     }
 
     /// Adds the commands that come while the entry waits behind others, until it is full.
-    async fn gather(&mut self, batch: &mut Vec<Waiting>) {
+    async fn gather(&mut self, batch: &mut Vec<PendingCommand>) {
         let since = tokio::time::Instant::now();
         while self.held.is_none() {
             tokio::select! {
@@ -355,7 +355,7 @@ impl Packer {
     }
 
     /// Offers a preview of the entry of these commands. Returns the first command that comes while the entry waits.
-    async fn show(&mut self, batch: &[Waiting]) -> Option<Waiting> {
+    async fn show(&mut self, batch: &[PendingCommand]) -> Option<PendingCommand> {
         let is_alone = self.window.taken() == 1 && self.held.is_none();
         if !is_alone || !batch.iter().any(|waiting| waiting.may_start_a_job) {
             return None;
@@ -374,17 +374,17 @@ impl Packer {
     }
 
     /// Adds `first` and further waiting commands, up to the limits of an entry.
-    fn fill(&mut self, batch: &mut Vec<Waiting>, first: Waiting) {
+    fn fill(&mut self, batch: &mut Vec<PendingCommand>, first: PendingCommand) {
         let mut bytes = bytes_of(batch);
         let mut next = Some(first);
-        while batch.len() < ENTRY_COMMANDS && bytes < ENTRY_BYTES {
+        while batch.len() < MAX_ENTRY_COMMANDS && bytes < MAX_ENTRY_BYTES {
             let Some(next) = next.take().or_else(|| self.queue.try_recv().ok()) else { break };
             // The caller has given up, and was told that the outcome is unknown.
             if next.answer.is_closed() {
                 continue;
             }
             bytes += next.cmd.len();
-            if bytes > ENTRY_BYTES && !batch.is_empty() {
+            if bytes > MAX_ENTRY_BYTES && !batch.is_empty() {
                 self.held = Some(next);
                 break;
             }
@@ -395,18 +395,18 @@ impl Packer {
     }
 }
 
-fn bytes_of(batch: &[Waiting]) -> usize {
+fn bytes_of(batch: &[PendingCommand]) -> usize {
     batch.iter().map(|waiting| waiting.cmd.len()).sum()
 }
 
-fn refuse(batch: Vec<Waiting>, err: &ProposeError) {
+fn refuse(batch: Vec<PendingCommand>, err: &ProposeError) {
     for waiting in batch {
         let _ = waiting.answer.send((Err(err.clone()), None));
     }
 }
 
 /// Proposes one entry and gives each caller its outcome.
-async fn propose(raft: Raft, leadership: Leadership, head: EntryHead, batch: Vec<Waiting>, place: Place) {
+async fn propose(raft: Raft, leadership: Leadership, head: EntryHead, batch: Vec<PendingCommand>, place: WindowSlot) {
     let (cmds, answers): (Vec<EncodedCmd>, Vec<_>) =
         batch.into_iter().map(|waiting| (waiting.cmd, waiting.answer)).unzip();
     let result = write(&raft, &leadership, &head, cmds).await;
@@ -462,7 +462,7 @@ fn why_not_written(raft: &Raft, err: ClientWriteError<TypeConfig>) -> ProposeErr
 }
 
 /// Cluster time is the time at which the leadership began plus the leader's monotonic time since.
-fn stamp(leadership: &Leadership, clocks: &Clocks, level: u16) -> EntryHead {
+fn stamp(leadership: &Leadership, clocks: &PeerClocks, level: u16) -> EntryHead {
     let (clock_ms, wall_ms) = clocks.now_ms(leadership);
     EntryHead { level, clock_ms, wall_ms, salt: rand::random() }
 }

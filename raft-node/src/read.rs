@@ -14,15 +14,15 @@ use tokio::sync::{Notify, oneshot, watch};
 use crate::raft::Raft;
 use crate::raft::machine::Applied;
 use crate::raft::pool::Pool;
-use crate::raft::settings::ELECTION_MAX_MS;
+use crate::raft::settings::MAX_ELECTION_TIMEOUT_MS;
 use crate::raft::types::Peer;
 
 /// How long a reader waits for a round, and then for apply to reach its index.
-const PATIENCE: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a round waits for its own answers: as long as openraft does for its.
-const ROLL_CALL: Duration = Duration::from_millis(ELECTION_MAX_MS);
+const QUORUM_CHECK_TIMEOUT: Duration = Duration::from_millis(MAX_ELECTION_TIMEOUT_MS);
 /// Readers that may wait at once; each costs ~100 bytes.
-const WAITING: usize = 65_536;
+const MAX_WAITERS: usize = 65_536;
 
 /// Why a read can't be answered at present. Another replica may be able to.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,9 +31,9 @@ pub enum ReadError {
     NoLeader,
     #[error("the leader got no answer from a majority of the replicas")]
     NoQuorum,
-    #[error("this replica is {behind} entries behind the group after {} s", PATIENCE.as_secs())]
+    #[error("this replica is {behind} entries behind the group after {} s", READ_TIMEOUT.as_secs())]
     Behind { behind: u64 },
-    #[error("{WAITING} reads wait already")]
+    #[error("{MAX_WAITERS} reads wait already")]
     Busy,
     #[error("this replica stops")]
     Stopped,
@@ -62,13 +62,13 @@ impl Queue {
         let (answer, answered) = oneshot::channel();
         {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-            if waiting.len() >= WAITING {
+            if waiting.len() >= MAX_WAITERS {
                 return Err(ReadError::Busy);
             }
             waiting.push(answer);
         }
         self.wake.notify_one();
-        match tokio::time::timeout(PATIENCE, answered).await {
+        match tokio::time::timeout(READ_TIMEOUT, answered).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(_)) => Err(ReadError::Stopped),
             Err(_) => Err(ReadError::NoQuorum),
@@ -128,7 +128,7 @@ impl Reads {
     /// Waits until the state holds the entry at `index`.
     pub async fn wait_applied(&self, index: u64) -> Result<(), ReadError> {
         let mut applied = self.applied.clone();
-        match tokio::time::timeout(PATIENCE, applied.wait_for(|applied| applied.has(index))).await {
+        match tokio::time::timeout(READ_TIMEOUT, applied.wait_for(|applied| applied.has(index))).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(ReadError::Stopped),
             Err(_) => Err(ReadError::Behind { behind: index.saturating_sub(self.applied.borrow().index) }),
@@ -154,7 +154,7 @@ async fn leader_round(raft: &Raft, pool: &Pool) -> Result<u64, ReadError> {
     let members = raft.metrics().borrow_watched().membership_config.clone();
     let voters = members.membership().get_joint_config();
     let majority = pool.roll_call.majority(read_at.leader_id, round, voters);
-    tokio::time::timeout(ROLL_CALL, majority).await.map_err(|_| ReadError::NoQuorum)?;
+    tokio::time::timeout(QUORUM_CHECK_TIMEOUT, majority).await.map_err(|_| ReadError::NoQuorum)?;
     Ok(read_at.index)
 }
 

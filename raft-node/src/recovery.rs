@@ -12,10 +12,10 @@ use statemachine::record::LogPosition;
 use statemachine::storage::{self, LogBounds, Recovered, Source};
 use tokio::sync::oneshot;
 
-use crate::identity::{Home, Identity, LOG_DIR, Stage};
+use crate::identity::{DataDir, Identity, LOG_DIR, Stage};
 use crate::log::storage::to_id;
 use crate::log::{Done, EntryId, Log, LogError};
-use crate::options::{Mode, Options, StartError, group, internal};
+use crate::options::{Mode, Options, StartError, group_client, internal};
 use crate::raft::fetch;
 use crate::raft::machine::Shared;
 use crate::raft::pool::Pool;
@@ -27,7 +27,7 @@ use crate::{keys, peers};
 /// replica.
 pub async fn recover(
     options: &Options,
-    home: &Home,
+    home: &DataDir,
     identity: Identity,
     pool: &Pool,
 ) -> Result<(Arc<Log>, Arc<Shared>), StartError> {
@@ -38,13 +38,13 @@ pub async fn recover(
         };
         drop(recovered);
         let others = others_of(options, home, identity).await;
-        recovered = fetch::from_others(fetch::Lost { dir: &options.dir, purged, others }, pool).await?;
+        recovered = fetch::from_others(fetch::LostState { dir: &options.dir, purged, others }, pool).await?;
     }
     go_on(options, home, identity, log, recovered).await
 }
 
 /// What a replica's directory holds without help from other replicas.
-pub struct Whole {
+pub struct LocalRecovery {
     pub shared: Arc<Shared>,
     /// Entries at the end of the log that the replica did not know to be committed.
     pub unsure: u64,
@@ -54,7 +54,7 @@ pub struct Whole {
 
 /// Recovers all that a replica has by itself, with each entry of its log applied: for a replica whose group is gone. If
 /// the log can't be read, the image or a snapshot must do.
-pub async fn recover_all(options: &Options, home: &Home, identity: Identity) -> Result<Whole, StartError> {
+pub async fn recover_all(options: &Options, home: &DataDir, identity: Identity) -> Result<LocalRecovery, StartError> {
     let (log, recovered) = match recover_alone(options, identity).await {
         Ok(both) => both,
         Err(why) if why.is_lost_log() => return without_log(options, identity, why).await,
@@ -71,10 +71,10 @@ pub async fn recover_all(options: &Options, home: &Home, identity: Identity) -> 
     replayed.map_err(|err| internal("apply the log")(err.to_string()))?;
     let known = log.reader().committed().map_or(0, |id| id.index);
     let unsure = shared.state().meta.applied.index.saturating_sub(known);
-    Ok(Whole { shared, unsure, lost_log: None })
+    Ok(LocalRecovery { shared, unsure, lost_log: None })
 }
 
-async fn without_log(options: &Options, identity: Identity, why: StartError) -> Result<Whole, StartError> {
+async fn without_log(options: &Options, identity: Identity, why: StartError) -> Result<LocalRecovery, StartError> {
     let dir = options.dir.clone();
     let work = move || {
         let end = LogPosition { term: u64::MAX, leader: 0, index: u64::MAX };
@@ -84,14 +84,14 @@ async fn without_log(options: &Options, identity: Identity, why: StartError) -> 
         }
         let shared = Shared::new(&dir, identity.cluster.0, recovered);
         let shared = Arc::new(shared.map_err(|err| internal("recover the state")(err.to_string()))?);
-        Ok(Whole { shared, unsure: 0, lost_log: Some(why) })
+        Ok(LocalRecovery { shared, unsure: 0, lost_log: Some(why) })
     };
     blocking(work).await.map_err(|err| internal("recover")(err.to_string()))?
 }
 
 async fn go_on(
     options: &Options,
-    home: &Home,
+    home: &DataDir,
     identity: Identity,
     log: Arc<Log>,
     recovered: Recovered,
@@ -181,12 +181,12 @@ fn vouch_for(log: &Log, applied: EntryId) -> Result<(), LogError> {
 
 /// Replicas that may have what this one lost: the members that it noted, and those known to the replica behind
 /// `--join`.
-async fn others_of(options: &Options, home: &Home, identity: Identity) -> BTreeMap<u64, Peer> {
-    let mut others = peers::noted(home);
+async fn others_of(options: &Options, home: &DataDir, identity: Identity) -> BTreeMap<u64, Peer> {
+    let mut others = peers::load_members(home);
     if let Mode::Join { addr } = &options.mode {
         let asked = async {
-            let tls = keys::kept(&options.dir)?.map(|keys| keys.tls);
-            let client = group(addr, &identity.cluster.to_string(), &options.join_token, tls)?;
+            let tls = keys::load_key(&options.dir)?.map(|keys| keys.tls);
+            let client = group_client(addr, &identity.cluster.to_string(), &options.join_token, tls)?;
             let status = client.status(v1::StatusRequest {}).await;
             status.map_err(|source| StartError::Join { addr: addr.clone(), source })
         };

@@ -14,7 +14,7 @@ use proto::v1::{KeyStage, KeysHeld, KeysOrder};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
 use tonic::Status;
-use trust::{Ca, Key, Tls, TlsError, draw_secret, from_hex, hex};
+use trust::{Ca, Key, Tls, TlsError, generate_secret, from_hex, hex};
 
 use crate::identity::write_private;
 use crate::keys::{self, FILE, FORMER, Keys, NEXT};
@@ -22,7 +22,7 @@ use crate::runtime::blocking;
 use crate::small_files::TOKEN_FILE;
 
 /// What a change writes into the replica's directory.
-type Writing = Box<dyn FnOnce(&Path) -> io::Result<()> + Send>;
+type PendingWrite = Box<dyn FnOnce(&Path) -> io::Result<()> + Send>;
 
 /// What several files will hold. It is written first, so that all of them change or none.
 #[derive(Serialize, Deserialize)]
@@ -39,12 +39,12 @@ const CHANGE: &str = "keys.json";
 impl Change {
     fn make(&self, dir: &Path) -> io::Result<()> {
         write_private(&dir.join(CHANGE), &serde_json::to_vec(self)?)?;
-        settle(dir)
+        finish_interrupted(dir)
     }
 }
 
 /// Completes a change that a crash has cut off. This must come before the keys are read.
-pub(crate) fn settle(dir: &Path) -> io::Result<()> {
+pub(crate) fn finish_interrupted(dir: &Path) -> io::Result<()> {
     let path = dir.join(CHANGE);
     let change: Change = match fs::read(&path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -72,7 +72,7 @@ fn failed(error: &dyn Display) -> Status {
 }
 
 /// The keys that this replica uses, and its way to others.
-pub struct Renewal {
+pub struct KeyRotation {
     dir: PathBuf,
     stage: KeyStage,
     /// The CA's; empty in an open cluster.
@@ -84,7 +84,7 @@ pub struct Renewal {
     is_due: watch::Sender<bool>,
 }
 
-impl Renewal {
+impl KeyRotation {
     pub(crate) fn new(dir: &Path, keys: Option<&Keys>, join_token: &Secret) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -124,7 +124,7 @@ impl Renewal {
     }
 
     async fn change(&self, wanted: KeyStage, order: &KeysOrder) -> Result<(), Status> {
-        let change: Writing = match (self.stage, wanted) {
+        let change: PendingWrite = match (self.stage, wanted) {
             (KeyStage::Open, KeyStage::Both) => {
                 // The join token stays: all machines use it until the cluster is secure.
                 let (key, _) = self.find(order, false).await?;
@@ -154,7 +154,7 @@ impl Renewal {
         if order.from.is_empty() {
             let make = || -> Result<(Vec<u8>, Secret), TlsError> {
                 let key = if keeps_ca { self.key.clone() } else { Key::generate()?.to_bytes() };
-                Ok((key, draw_secret()?.into()))
+                Ok((key, generate_secret()?.into()))
             };
             return make().map_err(|error| failed(&error));
         }
@@ -163,10 +163,10 @@ impl Renewal {
             Some(tls) => (tls.clone(), Secret::default()),
             None => {
                 let ca: Ca = order.ca.parse().map_err(|error: String| failed(&error))?;
-                (Tls::of_client(ca).map_err(|error| failed(&error))?, self.join_token.clone())
+                (Tls::for_client(ca).map_err(|error| failed(&error))?, self.join_token.clone())
             }
         };
-        let (key, join_token) = keys::ask(&order.from, tls, &secret).await.map_err(|error| failed(&error))?;
+        let (key, join_token) = keys::fetch_from_cluster(&order.from, tls, &secret).await.map_err(|error| failed(&error))?;
         Ok((key.to_bytes(), join_token))
     }
 }
@@ -185,7 +185,7 @@ mod tests {
         // It died before it wrote any of them.
         fs::write(path(CHANGE), serde_json::to_vec(&change).expect("encodes")).expect("written");
         for _ in 0..2 {
-            settle(dir.path()).expect("settled");
+            finish_interrupted(dir.path()).expect("settled");
             let found = [FILE, FORMER, TOKEN_FILE].map(|file| fs::read(path(file)).expect("there"));
             assert_eq!(found, [vec![2], vec![1], b"new".to_vec()]);
             assert!(!path(CHANGE).exists());

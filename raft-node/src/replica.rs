@@ -11,30 +11,30 @@ use tokio::sync::{oneshot, watch};
 use trust::{Authority, Certificate, Tls};
 
 use crate::clocks;
-use crate::identity::{ClusterId, Home, Identity};
+use crate::identity::{ClusterId, DataDir, Identity};
 use crate::keys::Keys;
 use crate::leadership::Leadership;
 use crate::log::Log;
 use crate::proposer::{self, ProposeError, Proposer};
 use crate::raft::Raft;
-use crate::raft::acquaintance::Acquaintance;
+use crate::raft::acquaintance::PeerDiscovery;
 use crate::raft::image::Writer;
 use crate::raft::machine::Shared;
-use crate::raft::mend::{MendError, Mender};
+use crate::raft::mend::{RepairError, HistoryRepairer};
 use crate::raft::pool::Pool;
-use crate::raft::upkeep::Changes;
+use crate::raft::upkeep::MembershipChanges;
 use crate::read::{ReadError, Reads};
-use crate::renewal::Renewal;
-use crate::runtime::end;
+use crate::renewal::KeyRotation;
+use crate::runtime::on_own_thread;
 
 pub use crate::options::{Mode, Options, StartError};
 pub use crate::raft::machine::{Applied, Digest};
 pub use crate::raft::types::Peer;
 
 /// How long a stopping leader lets commands under way finish.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping leader waits for its successor.
-const HAND_OVER: Duration = Duration::from_secs(2);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A running replica. Clones are handles to the same one; it stops at once when the last is dropped.
 #[derive(Clone)]
@@ -46,16 +46,16 @@ pub(crate) struct Inner {
     pub(crate) identity: Identity,
     /// `None` in an open cluster.
     pub(crate) keys: Option<Keys>,
-    pub(crate) renewal: Arc<Renewal>,
+    pub(crate) renewal: Arc<KeyRotation>,
     pub(crate) peer_listens: String,
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<Shared>,
     pub(crate) log: Arc<Log>,
     pub(crate) proposer: Proposer,
     pub(crate) reads: Reads,
-    pub(crate) changes: Changes,
-    pub(crate) acquaintance: Acquaintance,
-    pub(crate) mender: Mender,
+    pub(crate) changes: MembershipChanges,
+    pub(crate) acquaintance: PeerDiscovery,
+    pub(crate) mender: HistoryRepairer,
     pub(crate) leadership: watch::Receiver<Option<Leadership>>,
     pub(crate) disk_full: watch::Receiver<bool>,
     /// The parts that end with the replica; `None` once it has ended.
@@ -67,7 +67,7 @@ pub(crate) struct Parts {
     pub(crate) image_writer: Writer,
     pub(crate) stop_server: oneshot::Sender<()>,
     pub(crate) runtime: Runtime,
-    pub(crate) home: Arc<Home>,
+    pub(crate) home: Arc<DataDir>,
 }
 
 impl Replica {
@@ -117,7 +117,7 @@ impl Replica {
         &self.inner.peer_listens
     }
 
-    /// The wall time that this replica writes while it leads; see [`Clocks::wall_ms`].
+    /// The wall time that this replica writes while it leads; see [`PeerClocks::wall_ms`].
     pub(crate) fn wall_ms(&self, leadership: &Leadership) -> i64 {
         self.inner.acquaintance.clocks().wall_ms(leadership)
     }
@@ -142,7 +142,7 @@ impl Replica {
     /// Real time at present, as this leader counts it; see [`Meta::real_ms`](statemachine::record::Meta::real_ms).
     pub(crate) fn real_ms(&self, leadership: &Leadership) -> u64 {
         let (clock_ms, wall_ms) = self.inner.acquaintance.clocks().now_ms(leadership);
-        self.look(|state| state.meta.real_at(clock_ms, wall_ms))
+        self.with_state(|state| state.meta.real_at(clock_ms, wall_ms))
     }
 
     /// Proposes a command; see [`Proposer::propose`].
@@ -175,14 +175,14 @@ impl Replica {
 
     /// Reads the newest applied state in place. Apply waits meanwhile, so `at` must take microseconds, and must not
     /// apply anything or ask this replica for its state.
-    pub fn look<T>(&self, at: impl FnOnce(&State) -> T) -> T {
-        self.inner.shared.look(at)
+    pub fn with_state<T>(&self, at: impl FnOnce(&State) -> T) -> T {
+        self.inner.shared.with_state(at)
     }
 
     /// The same with cluster time at present, by which tokens end.
     pub(crate) fn look_now<T>(&self, at: impl FnOnce(&State, u64) -> T) -> T {
         let wall_ms = self.shown_ms();
-        self.look(|state| at(state, clocks::clock_ms(state, wall_ms)))
+        self.with_state(|state| at(state, clocks::clock_ms(state, wall_ms)))
     }
 
     /// The image, which holds the history of jobs that left memory; `None` while a snapshot replaces it. Callers must
@@ -191,9 +191,9 @@ impl Replica {
         self.inner.shared.image()
     }
 
-    /// Repairs an hour of history that [`Replica::image`] could not read; see [`Mender::mend`].
-    pub async fn mend_history(&self, bucket: u32) -> Result<(), MendError> {
-        self.inner.mender.mend(bucket).await
+    /// Repairs an hour of history that [`Replica::image`] could not read; see [`HistoryRepairer::repair`].
+    pub async fn mend_history(&self, bucket: u32) -> Result<(), RepairError> {
+        self.inner.mender.repair(bucket).await
     }
 
     /// Changes after each batch of applied entries.
@@ -268,8 +268,8 @@ impl Replica {
     /// a stopped replica.
     pub async fn shutdown(&self) {
         let Some(parts) = self.take_parts() else { return };
-        self.inner.proposer.close(DRAIN).await;
-        if let Err(err) = tokio::time::timeout(HAND_OVER, self.transfer(None)).await.unwrap_or(Ok(())) {
+        self.inner.proposer.close(DRAIN_TIMEOUT).await;
+        if let Err(err) = tokio::time::timeout(HANDOVER_TIMEOUT, self.transfer(None)).await.unwrap_or(Ok(())) {
             tracing::debug!(%err, "no leadership was handed over");
         }
         let Parts { image_writer, stop_server, runtime, home } = parts;
@@ -281,10 +281,10 @@ impl Replica {
             tracing::warn!("Raft's core did not end in order");
         }
         let _ = stop_server.send(());
-        end(move || {
+        on_own_thread(move || {
             image_writer.finish();
-            runtime.shutdown_timeout(HAND_OVER);
-            home.rest();
+            runtime.shutdown_timeout(HANDOVER_TIMEOUT);
+            home.record_clean_shutdown();
             drop(home);
         })
         .await;
@@ -293,10 +293,10 @@ impl Replica {
     /// Stops at once, as if the process were killed: no handover, and no further writes. For tests of what survives.
     pub async fn abort(&self) {
         let Some(Parts { image_writer, stop_server, runtime, home }) = self.take_parts() else { return };
-        end(move || {
+        on_own_thread(move || {
             drop(image_writer);
             drop(stop_server);
-            runtime.shutdown_timeout(HAND_OVER);
+            runtime.shutdown_timeout(HANDOVER_TIMEOUT);
             drop(home);
         })
         .await;

@@ -13,7 +13,7 @@ fn threads() -> usize {
 }
 
 /// Runs blocking work on a thread of its own, whatever runtime the caller has.
-pub async fn end(work: impl FnOnce() + Send + 'static) {
+pub async fn on_own_thread(work: impl FnOnce() + Send + 'static) {
     let (done, ended) = oneshot::channel();
     std::thread::spawn(move || {
         work();

@@ -14,9 +14,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::address::Port;
-use crate::api::{self, Api, Served};
-use crate::identity::{ClusterId, Home, Identity, IdentityError};
-use crate::leader::{self, Board};
+use crate::api::{self, Api, ServerHandle};
+use crate::identity::{ClusterId, DataDir, Identity, IdentityError};
+use crate::leader::{self, LeaderHandle};
 use crate::options::unencrypted;
 use crate::people;
 use crate::raft::acquaintance;
@@ -24,20 +24,20 @@ use crate::renewal;
 use crate::replica::{self, Replica, StartError};
 use crate::small_files::{self, TOKEN_FILE};
 use addresses::{
-    Addresses, DEFAULT_LISTEN, DEFAULT_PEER_LISTEN, Place, last_addresses, noted_addresses, refuse_hidden,
+    Addresses, DEFAULT_LISTEN, DEFAULT_PEER_LISTEN, ListenAddress, last_addresses, noted_addresses, refuse_hidden,
 };
 use files::{find_token, follow_addresses, follow_members, keep_files, save_accounts, saved_accounts};
 
-pub(crate) use addresses::{last_peer, note_addresses, reached};
+pub(crate) use addresses::{last_peer, note_addresses, advertised_addresses};
 pub(crate) use files::{hand_down_token, inherit, keep_old_token};
 pub use options::{Access, Mode, Options, ServerError};
 
 /// How long calls under way may take at a stop.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a replica ended in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum ExitReason {
     Stopped,
     /// It has other keys, with which it must start again.
     ForKeys,
@@ -49,7 +49,7 @@ pub struct Running {
     pub join_token: Secret,
     /// Where clients reach the replica.
     pub api_addr: String,
-    served: Served,
+    served: ServerHandle,
     leader: JoinHandle<()>,
     /// Tasks that end with the replica.
     tasks: JoinSet<()>,
@@ -64,11 +64,11 @@ pub fn start(options: Options) -> BoxFuture<'static, Result<Running, ServerError
 
 async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     let last = last_addresses(&options.dir)?.or_else(|| noted_addresses(&options.dir));
-    renewal::settle(&options.dir).map_err(|error| ServerError::file(&options.dir, &error))?;
+    renewal::finish_interrupted(&options.dir).map_err(|error| ServerError::file(&options.dir, &error))?;
     let (api_last, peer_last) = last.as_ref().map(Addresses::both).unzip();
     let advertise = options.advertise.as_ref();
-    let api_place = Place::find(options.listen.as_ref(), advertise, api_last, DEFAULT_LISTEN);
-    let peer_place = Place::find(options.peer_listen.as_ref(), advertise, peer_last, DEFAULT_PEER_LISTEN);
+    let api_place = ListenAddress::find(options.listen.as_ref(), advertise, api_last, DEFAULT_LISTEN);
+    let peer_place = ListenAddress::find(options.peer_listen.as_ref(), advertise, peer_last, DEFAULT_PEER_LISTEN);
     if options.mode == Mode::Bootstrap && !options.insecure && !options.secure {
         options.secure = is_beyond_loopback(&api_place.listen).await || is_beyond_loopback(&peer_place.listen).await;
     }
@@ -80,10 +80,10 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     }
     let bound = bind(&api_place.listen, &options).await;
     let (listener, listen_api) = bound.map_err(|error| unless_in_use(&options.dir, error))?;
-    let api_addr = api_place.reached(&listen_api);
+    let api_addr = api_place.advertised(&listen_api);
     if let Mode::Join(through) = &options.mode {
         refuse_hidden(&api_place, &api_addr, through).await?;
-        refuse_hidden(&peer_place, &peer_place.reached(&peer_place.listen), through).await?;
+        refuse_hidden(&peer_place, &peer_place.advertised(&peer_place.listen), through).await?;
     }
     let token = find_token(&options)?;
     let replica = start_replica(&options, &peer_place, &api_addr, &token).await?;
@@ -103,18 +103,18 @@ async fn start_services(mut options: Options) -> Result<Running, ServerError> {
     tasks.spawn(follow_members(options.dir.clone(), replica.clone(), token.clone()));
     tasks.spawn(small_files::keep(options.dir.clone()));
     tasks.spawn(people::name_missing_founder(replica.clone()));
-    let board = Board::new(options.mail_program.clone().map(leader::mail::Mailer::new), options.fencing.clone());
+    let board = LeaderHandle::new(options.mail_program.clone().map(leader::mail::Mailer::new), options.fencing.clone());
     let leader = tokio::spawn(leader::run(replica.clone(), board.clone()));
     let api = Api::new(replica.clone(), board, token.clone());
-    tasks.spawn(api.touch.clone().keep(replica.clone()));
-    tasks.spawn(api::refusals::tell(api.clone()));
+    tasks.spawn(api.touch.clone().run(replica.clone()));
+    tasks.spawn(api::refusals::write_audit_records(api.clone()));
     let served = api::serve(listener, api, options.access).map_err(|error| ServerError::listen(&api_addr, &error))?;
     Ok(Running { replica, join_token: token, api_addr, served, leader, tasks })
 }
 
 /// Whether the replica of this directory has joined already. Refuses one from which no replica can join this cluster.
 pub fn has_joined(dir: &Path, cluster: &str) -> Result<bool, ServerError> {
-    let home = Home::lock(dir).map_err(StartError::from)?;
+    let home = DataDir::lock(dir).map_err(StartError::from)?;
     let Some(Identity { cluster: found, replica, .. }) = home.identity().map_err(StartError::from)? else {
         return Ok(false);
     };
@@ -131,7 +131,7 @@ pub fn has_joined(dir: &Path, cluster: &str) -> Result<bool, ServerError> {
 }
 
 /// Starts the replica. If it is to join, it tries the given addresses in turn.
-async fn start_replica(options: &Options, peer: &Place, api: &str, token: &Secret) -> Result<Replica, ServerError> {
+async fn start_replica(options: &Options, peer: &ListenAddress, api: &str, token: &Secret) -> Result<Replica, ServerError> {
     let modes = match &options.mode {
         Mode::Bootstrap => vec![replica::Mode::Bootstrap],
         Mode::Resume => vec![replica::Mode::Resume],
@@ -147,7 +147,7 @@ async fn start_replica(options: &Options, peer: &Place, api: &str, token: &Secre
         start.ca = options.ca;
         start.accept_copy = options.accept_copy;
         start.snapshot_entries = options.snapshot_entries.unwrap_or(start.snapshot_entries);
-        let reached = peer.reached(&peer.listen);
+        let reached = peer.advertised(&peer.listen);
         start.peer_advertise = (peer.host.is_some() || reached != peer.listen).then_some(reached);
         match Replica::start(start).await {
             Ok(replica) => return Ok(replica),
@@ -172,16 +172,16 @@ impl Running {
 
     /// Serves until SIGTERM or Ctrl-C, then stops in order; a second signal stops it at once. Returns an error if the
     /// replica can't go on.
-    pub fn until_signal(self) -> BoxFuture<'static, Result<Ended, ServerError>> {
+    pub fn until_signal(self) -> BoxFuture<'static, Result<ExitReason, ServerError>> {
         Box::pin(async move {
             let mut terminate = signal(SignalKind::terminate()).map_err(|error| signal_error(&error))?;
             let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| signal_error(&error))?;
             let (mut failed, mut has_keys) = (self.replica.failed(), self.replica.must_start_again());
             let (ended, failure) = tokio::select! {
-                _ = terminate.recv() => (Ended::Stopped, None),
-                _ = interrupt.recv() => (Ended::Stopped, None),
-                reason = failed.wait_for(Option::is_some) => (Ended::Stopped, reason.ok().and_then(|reason| reason.clone())),
-                _ = has_keys.wait_for(|has_keys| *has_keys) => (Ended::ForKeys, None),
+                _ = terminate.recv() => (ExitReason::Stopped, None),
+                _ = interrupt.recv() => (ExitReason::Stopped, None),
+                reason = failed.wait_for(Option::is_some) => (ExitReason::Stopped, reason.ok().and_then(|reason| reason.clone())),
+                _ = has_keys.wait_for(|has_keys| *has_keys) => (ExitReason::ForKeys, None),
             };
             tracing::info!("stopping: leadership is handed over, calls are drained");
             let is_asked = tokio::select! {
@@ -192,7 +192,7 @@ impl Running {
             if is_asked {
                 tracing::warn!("stopping at once");
             }
-            let ended = if is_asked { Ended::Stopped } else { ended };
+            let ended = if is_asked { ExitReason::Stopped } else { ended };
             failure.map_or(Ok(ended), |reason| Err(ServerError::Failed(reason)))
         })
     }
@@ -203,7 +203,7 @@ impl Running {
             if let Err(error) = self.replica.transfer(None).await {
                 tracing::debug!(%error, "no leadership was handed over");
             }
-            self.served.stop(DRAIN).await;
+            self.served.stop(DRAIN_TIMEOUT).await;
             self.replica.shutdown().await;
             self.leader.abort();
             self.tasks.shutdown().await;
@@ -239,7 +239,7 @@ async fn bind(addr: &str, options: &Options) -> Result<(TcpListener, String), Se
 
 /// A replica that already runs in the directory also has the port: the error about the directory says more.
 fn unless_in_use(dir: &Path, error: ServerError) -> ServerError {
-    match dir.is_dir().then(|| Home::lock(dir)) {
+    match dir.is_dir().then(|| DataDir::lock(dir)) {
         Some(Err(in_use @ IdentityError::InUse(_))) => StartError::from(in_use).into(),
         _ => error,
     }

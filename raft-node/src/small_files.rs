@@ -12,9 +12,9 @@ use crate::runtime::blocking;
 use crate::{keys, peers};
 
 /// Time between two looks.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The same after one that failed: a disk that stays full must not get a line each time.
-const LOOK_AFTER_ERROR: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 const NAMES: [&str; 8] =
     [identity::IDENTITY, keys::FILE, peers::FILE, TOKEN_FILE, ADDRESS_FILE, ENV_FILE, CA_FILE, ACCOUNTS_FILE];
 /// The cluster's join token, in the replica's directory.
@@ -69,7 +69,7 @@ pub(crate) async fn keep(dir: PathBuf) {
         let looked = blocking(move || (files.look(), files)).await;
         let Ok((again, kept)) = looked else { return };
         files = kept;
-        let pause = if again.is_ok() { LOOK } else { LOOK_AFTER_ERROR };
+        let pause = if again.is_ok() { POLL_INTERVAL } else { RETRY_DELAY };
         match again {
             Ok(names) if names.is_empty() => {}
             Ok(names) => tracing::error!(

@@ -19,33 +19,33 @@ pub use tokio::net::TcpListener;
 
 /// Data must reach the other machine's kernel within this time. Otherwise the link counts as cut, and the connection is
 /// replaced.
-const ARRIVES: Duration = Duration::from_secs(4);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a connection to a host name may take, since its first addresses may be unreachable.
-const BY_NAME: Duration = Duration::from_millis(600);
+const HOSTNAME_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long a keep-alive answer may take. The ping waits in the kernel's buffers behind all earlier data: over a slow
 /// link up to a minute.
-pub const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(60);
+pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A connection that opens when it is first used, encrypted in a secure cluster.
 pub fn connect_lazy(endpoint: Endpoint, tls: Option<Tls>) -> Channel {
     let mut http = HttpConnector::new_with_resolver(Names);
     http.enforce_http(false);
     http.set_nodelay(true);
-    http.set_tcp_user_timeout(Some(ARRIVES));
-    http.set_connect_timeout(Some(BY_NAME));
+    http.set_tcp_user_timeout(Some(DELIVERY_TIMEOUT));
+    http.set_connect_timeout(Some(HOSTNAME_CONNECT_TIMEOUT));
     http.set_happy_eyeballs_timeout(Some(names::NEXT));
     let is_address = |host: &str| host.starts_with('[') || host.parse::<IpAddr>().is_ok();
     let by_name = !endpoint.uri().host().is_some_and(is_address);
-    let endpoint = if by_name { endpoint.connect_timeout(BY_NAME) } else { endpoint };
+    let endpoint = if by_name { endpoint.connect_timeout(HOSTNAME_CONNECT_TIMEOUT) } else { endpoint };
     if let Some(tls) = tls {
-        let encrypted = http.and_then(move |io| encrypt(io, tls, Role::Replica, ARRIVES));
-        return endpoint.keep_alive_timeout(KEEP_ALIVE_WITHIN).connect_with_connector_lazy(encrypted);
+        let encrypted = http.and_then(move |io| encrypt(io, tls, Role::Replica, DELIVERY_TIMEOUT));
+        return endpoint.keep_alive_timeout(KEEP_ALIVE_TIMEOUT).connect_with_connector_lazy(encrypted);
     }
     let connector: MapResponse<_, _> = http.map_response(|io: TokioIo<TcpStream>| {
         names::worked(io.inner());
         io
     });
-    endpoint.keep_alive_timeout(KEEP_ALIVE_WITHIN).connect_with_connector_lazy(connector)
+    endpoint.keep_alive_timeout(KEEP_ALIVE_TIMEOUT).connect_with_connector_lazy(connector)
 }
 
 /// Whether a connection to this address can be opened. Nothing is sent over it.

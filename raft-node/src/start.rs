@@ -10,20 +10,20 @@ use trust::Tls;
 
 use crate::address;
 #[cfg(feature = "simulated")]
-use crate::assemble::Rest;
-use crate::assemble::{Given, assemble};
-use crate::identity::{ClusterId, Home, Identity, IdentityError, Stage};
+use crate::assemble::ReplicaResources;
+use crate::assemble::{ReplicaInputs, assemble};
+use crate::identity::{ClusterId, DataDir, Identity, IdentityError, Stage};
 use crate::keys::{self, Keys};
-use crate::options::{Mode, Options, StartError, group, internal, unencrypted};
+use crate::options::{Mode, Options, StartError, group_client, internal, unencrypted};
 use crate::raft::acquaintance;
 use crate::replica::{Parts, Peer, Replica};
 use crate::runtime::RuntimeGuard;
 use crate::sockets::TcpListener;
 
 /// How long a joining replica tries to reach the group.
-const FIND_GROUP: Duration = Duration::from_secs(5);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between a member's tries to tell the group its addresses.
-const JOIN_RETRY: Duration = Duration::from_millis(500);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Replica {
     /// Recovers the replica from its directory, serves the other replicas, and takes part in the group. Does not wait
@@ -71,7 +71,7 @@ impl Replica {
         let announce = async move {
             while let Err(err) = join(&introduction, cluster, &addr, &token, tls.clone()).await {
                 tracing::debug!(%err, "the group does not answer yet");
-                tokio::time::sleep(JOIN_RETRY).await;
+                tokio::time::sleep(JOIN_RETRY_DELAY).await;
             }
         };
         if let Some(parts) = &*self.inner.parts.lock().unwrap_or_else(PoisonError::into_inner) {
@@ -92,7 +92,7 @@ impl Replica {
 
 /// Starts a replica in the caller's runtime. Dropping both results ends it like a power cut.
 #[cfg(feature = "simulated")]
-pub(crate) async fn start_here(options: Options) -> Result<(Replica, Rest), StartError> {
+pub(crate) async fn start_here(options: Options) -> Result<(Replica, ReplicaResources), StartError> {
     let founds = options.mode == Mode::Bootstrap;
     let (given, listener) = prepare(options).await?;
     let (inner, rest) = assemble(given, listener, Handle::current()).await?;
@@ -104,10 +104,10 @@ pub(crate) async fn start_here(options: Options) -> Result<(Replica, Rest), Star
 }
 
 /// Finds out what the replica is built from, and binds its port.
-async fn prepare(mut options: Options) -> Result<(Given, TcpListener), StartError> {
+async fn prepare(mut options: Options) -> Result<(ReplicaInputs, TcpListener), StartError> {
     let (listener, peer) = listen(&mut options).await?;
     let (home, identity, keys) = whose(&options).await?;
-    Ok((Given { options, home: Arc::new(home), identity, keys, peer }, listener))
+    Ok((ReplicaInputs { options, home: Arc::new(home), identity, keys, peer }, listener))
 }
 
 /// Asks the group to add this replica as a learner, which becomes a voter by itself. For a member this only updates its
@@ -119,7 +119,7 @@ async fn join(
     token: &Secret,
     tls: Option<Tls>,
 ) -> Result<(), StartError> {
-    let client = group(addr, &cluster.to_string(), token, tls)?;
+    let client = group_client(addr, &cluster.to_string(), token, tls)?;
     let reply = client.add_replica(introduction.clone()).await;
     let reply = reply.map_err(|source| StartError::Join { addr: addr.to_owned(), source })?;
     if reply.cluster_id != cluster.to_string() {
@@ -155,8 +155,8 @@ async fn listen(options: &mut Options) -> Result<(TcpListener, Peer), StartError
 }
 
 /// Locks the directory and reads the replica's identity and key, or creates them.
-async fn whose(options: &Options) -> Result<(Home, Identity, Option<Keys>), StartError> {
-    let home = Home::lock(&options.dir)?;
+async fn whose(options: &Options) -> Result<(DataDir, Identity, Option<Keys>), StartError> {
+    let home = DataDir::lock(&options.dir)?;
     let found = home.identity()?;
     if let Some(identity) = found.filter(|_| acquaintance::was_removed(&home)) {
         return Err(StartError::Removed { replica: identity.replica });
@@ -202,7 +202,7 @@ async fn whose(options: &Options) -> Result<(Home, Identity, Option<Keys>), Star
 
 /// The id of the group that a joining replica was given an address of.
 async fn cluster_behind(addr: &str, token: &Secret, tls: Option<Tls>) -> Result<ClusterId, StartError> {
-    let client = group(addr, "", token, tls)?.with_patience(proto::Patience { call: FIND_GROUP, attempt: FIND_GROUP });
+    let client = group_client(addr, "", token, tls)?.with_patience(proto::Patience { call: JOIN_TIMEOUT, attempt: JOIN_TIMEOUT });
     let status = client.status(v1::StatusRequest {}).await;
     let status = status.map_err(|source| StartError::Join { addr: addr.to_owned(), source })?;
     status.cluster_id.parse().map_err(|what| StartError::JoinAnswer { addr: addr.to_owned(), what })

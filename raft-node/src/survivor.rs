@@ -11,17 +11,17 @@ use statemachine::storage::snapshot;
 use trust::Tls;
 
 use crate::backup::{self, BackupError, Restore, Restored};
-use crate::identity::{Home, Identity, IdentityError};
-use crate::options::{Mode, Options, StartError, group};
+use crate::identity::{DataDir, Identity, IdentityError};
+use crate::options::{Mode, Options, StartError, group_client};
 use crate::raft::acquaintance;
-use crate::recovery::{self, Whole};
+use crate::recovery::{self, LocalRecovery};
 use crate::replica::Peer;
 use crate::runtime::blocking;
 use crate::server;
 use crate::{keys, peers};
 
 /// How long another member of the old group has to answer.
-const ANSWER: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SurvivorError {
@@ -40,7 +40,7 @@ pub enum SurvivorError {
 }
 
 /// What the new group began with, and what is uncertain about it.
-pub struct Survived {
+pub struct RecoveryReport {
     pub restored: Restored,
     pub peer: Peer,
     /// Log index and wall time (Unix ms) of the survivor's last entry.
@@ -56,24 +56,24 @@ pub struct Survived {
 
 /// Makes `new` the directory of a group of one, with everything that the stopped replica in `dir` has. That replica
 /// can't run again; its files stay. `opens`: a secure cluster goes on as an open one, without its CA's key.
-pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, Result<Survived, SurvivorError>> {
+pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, Result<RecoveryReport, SurvivorError>> {
     Box::pin(async move {
         if !dir.is_dir() {
             return Err(IdentityError::NoReplica(dir.to_owned()).into());
         }
-        let home = Home::lock(dir)?;
+        let home = DataDir::lock(dir)?;
         let identity = home.identity()?.ok_or_else(|| IdentityError::NoReplica(dir.to_owned()))?;
-        let mut members = peers::noted(&home);
+        let mut members = peers::load_members(&home);
         let noted = members.remove(&identity.replica);
         let peer = server::last_peer(dir).map_err(BackupError::from)?.or(noted);
         let peer = peer.ok_or_else(|| SurvivorError::NoAddress(dir.to_owned()))?;
         let others: Vec<(u64, Peer)> = members.into_iter().collect();
-        let tls = keys::kept(dir)?.map(|keys| keys.tls);
+        let tls = keys::load_key(dir)?.map(|keys| keys.tls);
         none_runs(identity, &others, tls).await?;
         check_new(new)?;
 
         let options = Options::new(dir.to_owned(), &peer.peer_addr, &peer.api_addr, Mode::Resume);
-        let Whole { shared, unsure, lost_log } = recovery::recover_all(&options, &home, identity).await?;
+        let LocalRecovery { shared, unsure, lost_log } = recovery::recover_all(&options, &home, identity).await?;
         let state = shared.state();
         let (last_index, last_wall_ms) = (state.meta.applied.index, state.meta.wall_ms);
         // Inside the new directory: a service's user can't write beside it.
@@ -100,7 +100,7 @@ pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, R
         let _ = fs::remove_dir_all(&copies);
         let restored = restored??;
         acquaintance::note_replaced(&home, new)?;
-        Ok(Survived { restored, peer, last_index, last_wall_ms, unsure, lost_log, others })
+        Ok(RecoveryReport { restored, peer, last_index, last_wall_ms, unsure, lost_log, others })
     })
 }
 
@@ -108,8 +108,8 @@ pub fn recover<'a>(dir: &'a Path, new: &'a Path, opens: bool) -> BoxFuture<'a, R
 async fn none_runs(identity: Identity, others: &[(u64, Peer)], tls: Option<Tls>) -> Result<(), SurvivorError> {
     let asked =
         others.iter().map(|(replica, peer)| (replica, peer, tls.clone())).map(|(replica, peer, tls)| async move {
-            let client = group(&peer.api_addr, &identity.cluster.to_string(), &Secret::default(), tls).ok()?;
-            let client = client.with_patience(Patience { call: ANSWER, attempt: ANSWER });
+            let client = group_client(&peer.api_addr, &identity.cluster.to_string(), &Secret::default(), tls).ok()?;
+            let client = client.with_patience(Patience { call: PROBE_TIMEOUT, attempt: PROBE_TIMEOUT });
             let status = client.status(v1::StatusRequest {}).await.ok()?;
             (status.replica_id == *replica)
                 .then(|| SurvivorError::Alive { replica: *replica, addr: peer.api_addr.clone() })
@@ -119,7 +119,7 @@ async fn none_runs(identity: Identity, others: &[(u64, Peer)], tls: Option<Tls>)
 
 /// Makes the new group's directory, and refuses one that is not empty.
 fn check_new(dir: &Path) -> Result<(), SurvivorError> {
-    let home = Home::lock(dir)?;
+    let home = DataDir::lock(dir)?;
     if let Some(Identity { cluster, replica, .. }) = home.identity()? {
         return Err(BackupError::InUse { dir: dir.to_owned(), cluster, replica }.into());
     }

@@ -10,8 +10,8 @@ use proto::v1::jobs_server::Jobs;
 use proto::v1::peer_client::PeerClient;
 use raft_node::api::Api;
 use raft_node::backup::{self, BackupError, Restore};
-use raft_node::identity::{ClusterId, Home, Identity, Stage};
-use raft_node::leader::Board;
+use raft_node::identity::{ClusterId, DataDir, Identity, Stage};
+use raft_node::leader::LeaderHandle;
 use raft_node::replica::{Mode, Options, Peer, Replica};
 use statemachine::State;
 use tokio_stream::wrappers::TcpListenerStream;
@@ -22,7 +22,7 @@ use crate::support::{Group, SOON, free_addr, until};
 const JOBS: u64 = 7;
 
 fn api(replica: &Replica) -> Api {
-    Api::new(replica.clone(), Board::default(), "secret")
+    Api::new(replica.clone(), LeaderHandle::default(), "secret")
 }
 
 async fn submit(api: &Api) -> u64 {
@@ -188,7 +188,7 @@ async fn replicas_are_judged_at_one_entry() {
 async fn a_replica_without_a_state_gives_no_snapshot_and_goes_on() {
     let place = tempfile::tempdir().expect("a directory");
     let identity = Identity::new(ClusterId([7; 16]), Stage::Joining);
-    Home::lock(place.path()).expect("locked").write(&identity).expect("written");
+    DataDir::lock(place.path()).expect("locked").write(&identity).expect("written");
     let mut options = Options::new(place.path().to_owned(), "127.0.0.1:0", "localhost:1", Mode::Resume);
     options.log.reserve_bytes = 1 << 20;
     let replica = Replica::start(options).await.expect("it waits to be taken in");

@@ -12,9 +12,9 @@ use proto::v1::jobs_client::JobsClient;
 use proto::v1::keyspace_client::KeyspaceClient;
 use proto::v1::people_client::PeopleClient;
 use proto::{Failure, Rpc, reason, v1, wire};
-use raft_node::identity::{ClusterId, Home, Identity, Stage};
+use raft_node::identity::{ClusterId, DataDir, Identity, Stage};
 use raft_node::server::{self, Mode, Options, Running};
-use statemachine::audit::Act;
+use statemachine::audit::AuditEntry;
 use statemachine::machine_keys::ShutOut;
 use statemachine::people::CreateToken;
 use statemachine::record::Role;
@@ -84,7 +84,7 @@ async fn raise(group: [&Running; 2]) -> Result<(), String> {
 /// A cluster of one at the first release's feature level, as an upgrade leaves it.
 async fn of_level_1(dir: &Path) -> Running {
     let identity = Identity::new(ClusterId([7; 16]), Stage::Founding);
-    Home::lock(dir).expect("a directory").write(&identity).expect("written");
+    DataDir::lock(dir).expect("a directory").write(&identity).expect("written");
     let running = start(dir, Mode::Resume, None).await;
     until("it leads", || running.replica.is_leader()).await;
     assert_eq!(running.replica.level(), 1);
@@ -172,7 +172,7 @@ async fn make_token(at: &Running, role: Role) -> AccessToken {
 
 /// Gives this person the role, and a token.
 pub async fn token_of(at: &Running, name: &str, role: Role) -> AccessToken {
-    let token = AccessToken::new(at.replica.tls().expect("secure").ca(), trust::draw_secret().expect("drawn"));
+    let token = AccessToken::new(at.replica.tls().expect("secure").ca(), trust::generate_secret().expect("drawn"));
     let name = name.to_owned();
     let secret = trust::hash(token.secret().as_bytes());
     let set = Command::SetPerson { name: name.clone(), role };
@@ -213,7 +213,7 @@ pub fn encrypted_to(address: &str, tls: Tls) -> Channel {
 
 /// The certificate of a machine that shows the join token.
 pub async fn certificate(at: &Running, replica: bool) -> Certificate {
-    let tls = Tls::of_client(at.replica.tls().expect("secure").ca()).expect("a client");
+    let tls = Tls::for_client(at.replica.tls().expect("secure").ca()).expect("a client");
     let key = Key::generate().expect("a key");
     let identity = proto::Identity::default().trusting(Some(tls));
     let client = proto::Client::new(vec![at.api_addr.clone()], identity);
@@ -225,7 +225,7 @@ pub async fn certificate(at: &Running, replica: bool) -> Certificate {
 
 async fn certified(at: &Running, replica: bool) -> Tls {
     let own = certificate(at, replica).await;
-    Tls::of_machine(at.replica.tls().expect("secure").ca(), &own).expect("a certificate")
+    Tls::for_machine(at.replica.tls().expect("secure").ca(), &own).expect("a certificate")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -234,7 +234,7 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
     let secure = Options { secure: true, ..options(&dir.path().join("first"), Mode::Bootstrap, None) };
     let running = server::start(secure).await.expect("it starts");
     until("it leads", || running.replica.is_leader()).await;
-    let tls = Tls::of_client(running.replica.tls().expect("secure").ca()).expect("a client");
+    let tls = Tls::for_client(running.replica.tls().expect("secure").ca()).expect("a client");
     let client = async |name: &str, role| {
         let identity = proto::Identity::default().trusting(Some(tls.clone()));
         let token = token_of(&running, name, role).await;
@@ -255,8 +255,8 @@ async fn permits_for_a_jobs_output_are_given_to_its_owner_and_operators() {
         assert!(watch(client, true).await.expect("permitted").is_some());
     }
     let opened = || {
-        let of = |act: Act| (act.change == "its output was opened").then(|| format!("{}: {}", act.user, act.subject));
-        running.replica.look(|state| state.acts(0, "").filter_map(|(act, _)| of(act)).collect::<Vec<_>>())
+        let of = |act: AuditEntry| (act.change == "its output was opened").then(|| format!("{}: {}", act.user, act.subject));
+        running.replica.with_state(|state| state.audit_entries(0, "").filter_map(|(act, _)| of(act)).collect::<Vec<_>>())
     };
     until("the audit log tells of it", || !opened().is_empty()).await;
     for (client, you) in [(&bob, "you are bob (by the token \"bob\"):"), (&victor, "with a viewer's rights alone:")] {
@@ -296,12 +296,12 @@ async fn a_founder_whose_replica_was_killed_too_early_is_an_admin_after_the_next
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("first");
     let identity = Identity::new(ClusterId([7; 16]), Stage::Founding);
-    Home::lock(&path).expect("a directory").write(&identity).expect("written");
+    DataDir::lock(&path).expect("a directory").write(&identity).expect("written");
     fs::write(path.join("ca.key"), Key::generate().expect("a key").to_bytes()).expect("written");
     let running = start(&path, Mode::Resume, None).await;
-    let founder = trust::accounts::own().expect("an account with a name");
-    until("the founder has a role", || running.replica.look(|state| state.people.contains(&founder))).await;
-    assert_eq!(running.replica.look(|state| state.role_of(&founder)), Role::Admin);
+    let founder = trust::accounts::current_account().expect("an account with a name");
+    until("the founder has a role", || running.replica.with_state(|state| state.people.contains(&founder))).await;
+    assert_eq!(running.replica.with_state(|state| state.role_of(&founder)), Role::Admin);
     running.stop().await;
 }
 
@@ -340,8 +340,8 @@ async fn a_machine_speaks_for_itself_alone_until_it_is_shut_out() {
     let mut from_leader = own.session(ReceiverStream::new(messages)).await.expect("opened").into_inner();
     beats.send(beat(1)).await.expect("sent");
     run(&running, Command::SubmitJob(Box::new(crate::world::job(crate::world::gpus(0))))).await;
-    until("the job is placed there", || running.replica.look(|state| state.leases.len() == 1)).await;
-    let job_ids = running.replica.look(|state| state.jobs.iter().map(|(id, _)| id.0).collect());
+    until("the job is placed there", || running.replica.with_state(|state| state.leases.len() == 1)).await;
+    let job_ids = running.replica.with_state(|state| state.jobs.iter().map(|(id, _)| id.0).collect());
     let (fetch, mut fetched) = (v1::FetchBodiesRequest { job_ids }, Vec::new());
     for agent in [&mut own, &mut other] {
         fetched.push(agent.fetch_bodies(fetch.clone()).await.expect("answered").into_inner().bodies.len());
@@ -384,10 +384,10 @@ async fn a_removed_replica_is_refused_with_each_key_that_it_makes() {
     cluster.remove_replica(v1::ReplicaRequest { replica_id }).await.expect("removed");
 
     let key = fs::read(place.path().join("one/ca.key")).expect("the CA's key");
-    let authority = Authority::of(Key::from_bytes(&key).expect("a key")).expect("a CA");
+    let authority = Authority::from_key(Key::from_bytes(&key).expect("a key")).expect("a CA");
     for (id, refused) in [(replica_id, reason::MACHINE_REMOVED.name), (leader.replica.id(), "")] {
         let own = authority.issue_to_replica(id, &[]).expect("certified");
-        let channel = encrypted(&leader, Tls::of_machine(authority.ca(), &own).expect("a certificate"));
+        let channel = encrypted(&leader, Tls::for_machine(authority.ca(), &own).expect("a certificate"));
         assert_eq!(reason_of(call(&channel, Rpc::ClusterStatus, &[]).await), refused);
     }
     second.stop().await;
@@ -411,7 +411,7 @@ async fn a_follower_tells_the_leader_its_callers_and_believes_no_name_of_theirs(
     let place = tempfile::tempdir().expect("a directory");
     let leader = founded(&place.path().join("one")).await;
     let viewer = format!("Bearer {}", make_token(&leader, Role::Viewer).await.expose());
-    let tls = Tls::of_client(leader.replica.tls().expect("secure").ca()).expect("a client");
+    let tls = Tls::for_client(leader.replica.tls().expect("secure").ca()).expect("a client");
     let (join, token) = (Mode::Join(vec![leader.api_addr.clone()]), leader.join_token.expose());
     let second = Options { ca: Some(tls.ca()), ..options(&place.path().join("two"), join, Some(token)) };
     let follower = server::start(second).await.expect("it joins");

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::support::stalls::retrying;
 use crate::support::{Group, SOON, session, until};
 use raft_node::identity::{IMAGE_DIR, IdentityError, LOG_DIR};
-use raft_node::raft::ballot::VOTE;
+use raft_node::raft::ballot::VOTE_TIMEOUT;
 use raft_node::replica::{Mode, StartError};
 
 fn copy(from: &Path, to: &Path) {
@@ -210,7 +210,7 @@ async fn a_copy_gives_no_majority_to_a_leader_that_may_be_deposed() {
     group.kill(away).await;
     go_back(&mut group, old, &aside).await;
     // From then on the copy looks for a leader that has a majority without it.
-    tokio::time::sleep(VOTE).await;
+    tokio::time::sleep(VOTE_TIMEOUT).await;
     assert!(group.replica(leader).propose(session(1)).await.is_err(), "a write was acknowledged");
     assert!(group.replica(leader).reads().read_index().await.is_err(), "a read was answered");
     assert_eq!(sessions(&group, leader), 1, "the write was committed");

@@ -24,7 +24,7 @@ use proto::etcdserverpb::{
 use proto::mvccpb::event::EventType;
 use proto::mvccpb::{Event, KeyValue};
 use raft_node::server::Running;
-use statemachine::keyspace::Span;
+use statemachine::keyspace::KeyRange;
 use statemachine::record::Role;
 use statemachine::{Command, Revision};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -50,7 +50,7 @@ fn get(key: &str) -> RangeRequest {
 }
 
 fn below(prefix: &str) -> RangeRequest {
-    let Span { key, end } = Span::below(prefix);
+    let KeyRange { key, end } = KeyRange::below(prefix);
     RangeRequest { key, range_end: end, ..RangeRequest::default() }
 }
 
@@ -235,7 +235,7 @@ async fn a_key_ends_with_its_lease() {
 
     let short = leases.lease_grant(LeaseGrantRequest { ttl: 1, id: 0 }).await.expect("granted").into_inner().id;
     kv.put(leased(short)).await.expect("written");
-    until("it ends by itself", || running.replica.look(|state| state.user_keys.is_empty())).await;
+    until("it ends by itself", || running.replica.with_state(|state| state.user_keys.is_empty())).await;
     running.stop().await;
 }
 
@@ -275,7 +275,7 @@ async fn each_replica_answers_clients_of_etcd() {
 async fn a_secure_cluster_knows_clients_of_etcd_by_name_and_token() {
     let dir = tempfile::tempdir().expect("a directory");
     let running = founded(&dir.path().join("first")).await;
-    let at = encrypted(&running, Tls::of_client(running.replica.tls().expect("secure").ca()).expect("a client"));
+    let at = encrypted(&running, Tls::for_client(running.replica.tls().expect("secure").ca()).expect("a client"));
     let (mut auth, mut kv) = (AuthClient::new(at.clone()), KvClient::new(at));
     let proof = |name: &str, password: &str| AuthenticateRequest { name: name.into(), password: password.into() };
     for (name, role) in [("alice", Role::User), ("victor", Role::Viewer)] {
@@ -332,7 +332,7 @@ async fn the_real_etcdctl_works() {
     let dir = tempfile::tempdir().expect("a directory");
     let running = replica(&dir, "first", None).await;
     led(&mut LeaseClient::new(channel(&running.api_addr).await)).await;
-    let begins = running.replica.look(|state| state.meta.rev.0) + 1;
+    let begins = running.replica.with_state(|state| state.meta.rev.0) + 1;
     let said_to = async |line: &str, input: &str| {
         let words = ["--endpoints", &running.api_addr].into_iter().chain(line.split_whitespace());
         printed(&words.collect::<Vec<_>>(), input).await
@@ -394,7 +394,7 @@ async fn the_real_etcdctl_trusts_a_secure_cluster() {
     let dir = tempfile::tempdir().expect("a directory");
     let running = founded(&dir.path().join("first")).await;
     let key = fs::read(dir.path().join("first/ca.key")).expect("the CA's key");
-    let authority = Authority::of(Key::from_bytes(&key).expect("a key")).expect("a CA");
+    let authority = Authority::from_key(Key::from_bytes(&key).expect("a key")).expect("a CA");
     let ca = dir.path().join("ca.pem").display().to_string();
     fs::write(&ca, authority.pem()).expect("written");
     let user = format!("alice:{}", token_of(&running, "alice", Role::User).await.expose());

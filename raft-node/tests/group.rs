@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raft_node::identity::{IdentityError, LOG_DIR};
 use raft_node::members::MemberError;
-use raft_node::proposer::{COMMAND_BYTES, ProposeError, as_follower};
+use raft_node::proposer::{MAX_COMMAND_BYTES, ProposeError, as_follower};
 use raft_node::replica::{Mode, Replica, StartError};
 use statemachine::{Cmd, Command, Outcome, Reply, Revision};
 
@@ -483,10 +483,10 @@ async fn a_command_over_the_limit_is_refused_and_one_just_below_travels_alone() 
         cmd.body = Command::OpenSession { owner: "o".repeat(bytes), ttl_ms: 60_000 };
         cmd
     };
-    let refused = leader.propose(with_owner(COMMAND_BYTES + 1)).await.expect_err("too large");
+    let refused = leader.propose(with_owner(MAX_COMMAND_BYTES + 1)).await.expect_err("too large");
     assert!(matches!(refused, ProposeError::TooLarge { .. }), "{refused:?}");
     // What apply thinks of such a name is apply's matter.
-    leader.propose(with_owner(COMMAND_BYTES - 200)).await.expect("proposed");
+    leader.propose(with_owner(MAX_COMMAND_BYTES - 200)).await.expect("proposed");
     group.stop_all().await;
 }
 

@@ -10,7 +10,7 @@ use proto::v1::audit_server::Audit;
 use proto::v1::jobs_server::Jobs;
 use proto::v1::keyspace_server::Keyspace;
 use raft_node::api::Api;
-use raft_node::leader::Board;
+use raft_node::leader::LeaderHandle;
 use raft_node::replica::Replica;
 use statemachine::command::*;
 use statemachine::record::{Class, Exit, ExitCause, KillStrength, LogPosition};
@@ -28,7 +28,7 @@ const JOBS: u64 = 5;
 const STALE: i32 = v1::ReadMode::Stale as i32;
 
 fn api(group: &Group, n: usize) -> Api {
-    Api::new(group.replica(n).clone(), Board::default(), "secret")
+    Api::new(group.replica(n).clone(), LeaderHandle::default(), "secret")
 }
 
 /// A group in which jobs ended and left memory, into the image and no snapshot.
@@ -82,7 +82,7 @@ fn ten_minutes_later(dir: &Path) {
     let recovered = storage::open(dir, LogBounds { purged: None, last: Some(last) }).expect("a good image");
     let mut state = recovered.state;
     state.meta.clock_ms += 600_000;
-    recovered.image.write(state.cut()).expect("a working disk");
+    recovered.image.write(state.begin_flush()).expect("a working disk");
 }
 
 /// Does something to every row of a replica that is not running.
@@ -342,8 +342,8 @@ async fn run_tasks(replica: &Replica, array: JobId, tasks: u32) {
             fit::request_on(&state.nodes.get(&node).unwrap().value, &state.jobs.get(&array).unwrap().value.spec.shape);
         let cores_by_numa = vec![u16::try_from(cores).expect("few")];
         let (gpu_order, devices) = Default::default();
-        let part = PlacePart { node, epoch, gpu_order, cores_by_numa, mem_mib, devices };
-        let place = Place { task: state.front_task(array), attempt: 1, parts: vec![part] };
+        let part = PlacementPart { node, epoch, gpu_order, cores_by_numa, mem_mib, devices };
+        let place = TaskPlacement { task: state.front_task(array), attempt: 1, parts: vec![part] };
         let plan = Command::Plan(Plan { base_index: 0, places: vec![place] });
         let Reply::Plan(answers) = propose(replica, plan).await else { panic!("a plan") };
         let token = *answers[0].as_ref().expect("it fits");

@@ -3,7 +3,7 @@
 use proto::v1;
 use proto::v1::jobs_server::Jobs;
 use raft_node::api::Api;
-use raft_node::leader::Board;
+use raft_node::leader::LeaderHandle;
 use tonic::{Code, Request, Status};
 
 use crate::support::Group;
@@ -17,7 +17,7 @@ async fn list(api: &Api, page: &str) -> Result<v1::ListJobsReply, Status> {
 async fn a_hostile_page_is_refused_and_changes_nothing() {
     let group = Group::of(1).await;
     group.leader().await;
-    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
     for _ in 0..3 {
         let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
         let job = v1::JobSpec { body: Some(body), ..Default::default() };
@@ -61,7 +61,7 @@ async fn a_hostile_page_is_refused_and_changes_nothing() {
 async fn pages_of_large_jobs_hold_fewer() {
     let group = Group::of(1).await;
     group.leader().await;
-    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
     let word = "x".repeat(4_000);
     let mut jobs = std::collections::BTreeSet::new();
     for _ in 0..90 {
@@ -108,7 +108,7 @@ async fn all(api: &Api, mut request: v1::ListJobsRequest) -> Vec<u64> {
 async fn a_filter_leaves_out_what_does_not_fit() {
     let group = Group::of(1).await;
     group.leader().await;
-    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
     let submit = async |user: &str, name: &str, tasks: u32| {
         let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
         let ranges = vec![v1::IndexRange { first: 0, last: tasks }];

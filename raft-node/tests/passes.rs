@@ -9,13 +9,13 @@ use statemachine::record::Role;
 use statemachine::{Cmd, Command};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use trust::{ACCOUNT_MS, AccessToken, Holder, Invitation, Key, Pass, Tls};
+use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Holder, Invitation, Key, Pass, Tls};
 
 use crate::callers::{call, certificate, encrypted, founded, reason_of, registration, run, token_of, until};
 
 /// A client over TLS without a certificate.
 fn client(at: &Running, pass: Option<&AccessToken>) -> proto::Client {
-    let tls = Tls::of_client(at.replica.tls().expect("secure").ca()).expect("a client");
+    let tls = Tls::for_client(at.replica.tls().expect("secure").ca()).expect("a client");
     let identity = proto::Identity::default().trusting(Some(tls));
     let identity = pass.into_iter().fold(identity, |identity, pass| identity.holding(pass));
     proto::Client::new(vec![at.api_addr.clone()], identity)
@@ -30,7 +30,7 @@ async fn you(at: &Running, pass: &AccessToken) -> (String, String) {
 
 /// The reason why it refuses this call.
 async fn refusal(at: &Running, pass: &AccessToken, rpc: Rpc) -> String {
-    let channel = encrypted(at, Tls::of_client(pass.ca).expect("a client"));
+    let channel = encrypted(at, Tls::for_client(pass.ca).expect("a client"));
     let bearer = format!("Bearer {}", pass.expose());
     reason_of(call(&channel, rpc, &[("authorization", bearer.as_str())]).await)
 }
@@ -42,7 +42,7 @@ async fn a_job_calls_as_its_user_from_its_own_machine_while_it_runs() {
     let ca = running.replica.tls().expect("secure").ca();
     token_of(&running, "alice", Role::Admin).await;
     let (own, other) = (certificate(&running, false).await, certificate(&running, false).await);
-    let agent = |own| AgentsClient::new(encrypted(&running, Tls::of_machine(ca, own).expect("a certificate")));
+    let agent = |own| AgentsClient::new(encrypted(&running, Tls::for_machine(ca, own).expect("a certificate")));
     let (mut first, mut second) = (agent(&own), agent(&other));
     let registered = first.register(registration("own", 0)).await.expect("registered").into_inner();
     let v1::RegisterReply { node_id, epoch, .. } = registered;
@@ -52,8 +52,8 @@ async fn a_job_calls_as_its_user_from_its_own_machine_while_it_runs() {
     beats.send(v1::AgentMessage { node_id, epoch, heartbeat: 1, ..Default::default() }).await.expect("sent");
     let body = Command::SubmitJob(Box::new(crate::world::job(crate::world::gpus(0))));
     running.replica.propose(Cmd { request: None, actor: "alice".into(), body }).await.expect("it leads");
-    until("the job is placed there", || running.replica.look(|state| state.leases.len() == 1)).await;
-    let token = running.replica.look(|state| state.leases.iter().next().map(|(token, _)| token.0)).expect("its lease");
+    until("the job is placed there", || running.replica.with_state(|state| state.leases.len() == 1)).await;
+    let token = running.replica.with_state(|state| state.leases.iter().next().map(|(token, _)| token.0)).expect("its lease");
 
     let pass = |key: &Key, attempt| Pass::sign(ca, key, &Holder::Attempt(attempt)).expect("signed");
     let given = pass(&own.key, token);
@@ -70,7 +70,7 @@ async fn a_job_calls_as_its_user_from_its_own_machine_while_it_runs() {
     let items = [What::LaunchFailed(failed), What::Released(v1::Released::default())];
     let items = items.into_iter().map(|what| v1::ReportItem { token, what: Some(what) }).collect();
     first.report(v1::ReportRequest { node_id, epoch, items }).await.expect("heard");
-    until("the attempt is over", || running.replica.look(|state| state.leases.is_empty())).await;
+    until("the attempt is over", || running.replica.with_state(|state| state.leases.is_empty())).await;
     assert_eq!(refusal(&running, &given, Rpc::JobsListJobs).await, login);
     running.stop().await;
 }
@@ -81,8 +81,8 @@ async fn a_machine_vouches_for_its_accounts_until_it_is_revoked() {
     let running = founded(&dir.path().join("first")).await;
     let ca = running.replica.tls().expect("secure").ca();
     token_of(&running, "oscar", Role::Operator).await;
-    let (key, secret) = (Key::generate().expect("a key"), trust::draw_secret().expect("drawn"));
-    let invite = Invite { secret: Invitation::known_by(None, &secret), replica: false, lasts_ms: 3_600_000 };
+    let (key, secret) = (Key::generate().expect("a key"), trust::generate_secret().expect("drawn"));
+    let invite = Invite { secret: Invitation::lookup_hash(None, &secret), replica: false, lasts_ms: 3_600_000 };
     run(&running, Command::Invite(invite)).await;
     let refused = reason::INVITATION_REFUSED.name;
     let as_agent = v1::AcceptRequest { secret: secret.clone(), public_key: key.public().into(), replica: false };
@@ -97,18 +97,18 @@ async fn a_machine_vouches_for_its_accounts_until_it_is_revoked() {
     admit(&key).await.expect("the answer to its first call may be lost");
     assert_eq!(admit(&Key::generate().expect("a key")).await.expect_err("another machine's"), refused);
 
-    let now_ms = running.replica.look(|state| state.meta.wall_ms);
+    let now_ms = running.replica.with_state(|state| state.meta.wall_ms);
     let pass = |name: &str, in_ms| {
         let holder = Holder::Account { name: name.to_owned(), ends_unix_ms: now_ms + in_ms };
         Pass::sign(ca, &key, &holder).expect("signed")
     };
-    let oscar = pass("oscar", ACCOUNT_MS);
+    let oscar = pass("oscar", ACCOUNT_PASS_TTL_MS);
     assert_eq!(you(&running, &oscar).await, ("oscar".to_owned(), "user".to_owned()), "an operator elsewhere");
     for rpc in [Rpc::ClusterSetNodeAdmin, Rpc::PeopleCreateToken] {
         assert_eq!(refusal(&running, &oscar, rpc).await, reason::ROLE_NEEDED.name, "{rpc:?}");
     }
     let login = reason::LOGIN_NEEDED.name;
-    for wrong in [pass("root", ACCOUNT_MS), pass("oscar", 0), pass("oscar", 100 * ACCOUNT_MS)] {
+    for wrong in [pass("root", ACCOUNT_PASS_TTL_MS), pass("oscar", 0), pass("oscar", 100 * ACCOUNT_PASS_TTL_MS)] {
         assert_eq!(refusal(&running, &wrong, Rpc::JobsListJobs).await, login);
     }
 

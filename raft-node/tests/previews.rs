@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use raft_node::leader::{self, Board};
+use raft_node::leader::{self, LeaderHandle};
 use raft_node::replica::Replica;
 use statemachine::command::{Report, ReportItem, SubmitJob};
 use statemachine::record::{Phase, StoredReply};
@@ -78,7 +78,7 @@ async fn a_reader_that_hangs_keeps_no_entry_back_and_sees_none_that_starts_no_jo
 async fn a_job_is_placed_in_the_entry_that_submits_it_or_that_frees_its_gpu() {
     let group = Group::of(1).await;
     group.leader().await;
-    let (replica, board) = (group.replica(0), Board::default());
+    let (replica, board) = (group.replica(0), LeaderHandle::default());
     let leading = tokio::spawn(leader::run(replica.clone(), board.clone()));
     let context = until(SOON, || board.context()).await.expect("it leads");
     let registered = propose(replica, Command::RegisterNode(Box::new(machine("gpu1", 1, 1)))).await;
@@ -87,7 +87,7 @@ async fn a_job_is_placed_in_the_entry_that_submits_it_or_that_frees_its_gpu() {
     while !(at_submission && at_end) {
         assert!(began.elapsed() < 2 * SOON, "at a submission: {at_submission}, at an end: {at_end}");
         let state = replica.state();
-        context.keeper().hear(&state, node, epoch, context.now_ms());
+        context.lease_tracker().record_heartbeat(&state, node, epoch, context.now_ms());
         let (first, submitted) = submit(replica, one_gpu()).await;
         let (token, granted) = lease(replica, first).await;
         at_submission |= granted <= submitted;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use openraft::RaftLogReader;
 use openraft::storage::RaftLogStorage;
-use raft_node::identity::Home;
+use raft_node::identity::DataDir;
 use raft_node::log::storage::LogStore;
 use raft_node::log::{EntryId, Log, Options};
 use raft_node::raft::types::{EntryPayload, Payload, StoredMembership};
@@ -111,7 +111,7 @@ async fn a_log_replays_from_its_first_entry_to_the_digest_of_then() {
     let levels = unpacked("replica").into_iter().map(|(_, intact)| opened(&intact.path().join("data")).meta.level);
     for (((from, replica), (_, copy)), level) in unpacked("replica").into_iter().zip(unpacked("copy")).zip(levels) {
         let (dir, copy) = (replica.path().join("data"), Snapshot::kept_at(&copy.path().join("copy")).expect("a copy"));
-        let identity = Home::lock(&dir).expect("it is free").identity().expect("it is a replica's");
+        let identity = DataDir::lock(&dir).expect("it is free").identity().expect("it is a replica's");
         let mut state = State::new(identity.expect("an identity").cluster.0, Settings::default());
         undo_purge(&dir);
         replay(&mut state, &dir, copy.manifest.position.index).await;

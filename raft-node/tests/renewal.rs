@@ -15,7 +15,7 @@ use trust::{Authority, Ca, Key, Role, Tls};
 use crate::agents::Agent;
 use crate::support::{SOON, free_addr, session, until};
 
-struct Place {
+struct ReplicaSlot {
     dir: PathBuf,
     /// `None` only while it starts again.
     running: Option<Running>,
@@ -25,12 +25,12 @@ struct Place {
 
 struct Group {
     _root: TempDir,
-    places: Vec<Place>,
+    places: Vec<ReplicaSlot>,
     /// Commands that were applied.
     decided: u64,
 }
 
-impl Place {
+impl ReplicaSlot {
     async fn start(dir: PathBuf, mode: Mode, join_token: Option<&str>) -> Self {
         let is_new = mode != Mode::Resume;
         let listen = if is_new { Some(free_addr().await.to_string()) } else { None };
@@ -94,12 +94,12 @@ impl Place {
 impl Group {
     async fn of(size: usize) -> Self {
         let root = tempfile::tempdir().expect("a directory");
-        let mut places: Vec<Place> = Vec::new();
+        let mut places: Vec<ReplicaSlot> = Vec::new();
         for at in 0..size {
             let first = places.first().map(|first| (first.running().api_addr.clone(), first.token()));
             let mode = first.as_ref().map_or(Mode::Bootstrap, |(api_addr, _)| Mode::Join(vec![api_addr.clone()]));
             let token = first.as_ref().map(|(_, token)| token.as_str());
-            places.push(Place::start(root.path().join(at.to_string()), mode, token).await);
+            places.push(ReplicaSlot::start(root.path().join(at.to_string()), mode, token).await);
         }
         let group = Self { _root: root, places, decided: 0 };
         let all_vote = || {
@@ -155,14 +155,14 @@ impl Group {
 
 /// How this machine would call a cluster whose CA has this key.
 fn machine(key: &[u8], trusts: Option<Ca>) -> Client {
-    let authority = Authority::of(Key::from_bytes(key).expect("a key")).expect("a CA");
+    let authority = Authority::from_key(Key::from_bytes(key).expect("a key")).expect("a CA");
     let own = authority.issue(Role::Agent).expect("certified");
-    let tls = Tls::of_machine(trusts.unwrap_or(authority.ca()), &own).expect("a certificate");
+    let tls = Tls::for_machine(trusts.unwrap_or(authority.ca()), &own).expect("a certificate");
     let patience = Patience { call: Duration::from_secs(1), attempt: Duration::from_secs(1) };
     Client::new(Vec::new(), Identity::default().trusting(Some(tls))).with_patience(patience)
 }
 
-async fn answers(client: &Client, place: &Place) -> bool {
+async fn answers(client: &Client, place: &ReplicaSlot) -> bool {
     let transport = client.transport(&place.running().api_addr).expect("an address");
     v1::cluster_client::ClusterClient::new(transport).status(v1::StatusRequest {}).await.is_ok()
 }
@@ -182,7 +182,7 @@ async fn a_group_works_on_its_way_to_other_keys_though_replicas_die() {
         let replica = &place.running().replica;
         assert!(replica.is_secure() && place.ca() == ca && place.token() == secure);
     }
-    until(SOON, || group.places[0].running().replica.look(|state| !state.people.is_empty()).then_some(()))
+    until(SOON, || group.places[0].running().replica.with_state(|state| !state.people.is_empty()).then_some(()))
         .await
         .expect("it has an admin");
     let refused = group.places[0].ask(&open, &RenewRequest::default()).await.expect_err("that token is over");

@@ -4,7 +4,7 @@ use proto::v1::jobs_server::Jobs;
 use proto::v1::submit_answer::What;
 use proto::{Failure, reason, v1};
 use raft_node::api::Api;
-use raft_node::leader::Board;
+use raft_node::leader::LeaderHandle;
 use statemachine::{Cmd, Command};
 use tonic::Request;
 
@@ -31,7 +31,7 @@ async fn submit(api: &Api, jobs: &[v1::SubmitJobRequest]) -> Result<Vec<Result<(
 async fn each_submission_of_a_call_has_its_own_answer_and_takes_effect_once() {
     let group = Group::of(1).await;
     group.leader().await;
-    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
     let first = submission(&["true"]);
     let jobs = [
         first.clone(),
@@ -61,7 +61,7 @@ async fn each_job_of_a_call_is_told_whether_the_machines_could_ever_run_it() {
     group.leader().await;
     let body = Command::RegisterNode(Box::new(machine("gpu1", 1, 2)));
     group.replica(0).propose(Cmd { request: None, actor: "tests".to_owned(), body }).await.expect("registered");
-    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
     let with_gpus = |gpus_per_rank| {
         let mut request = submission(&["true"]);
         request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank, ..Default::default() });
@@ -85,7 +85,7 @@ async fn each_job_of_a_call_is_told_whether_the_machines_could_ever_run_it() {
 async fn a_repeated_submission_is_warned_by_the_machines_of_today() {
     let group = Group::of(1).await;
     group.leader().await;
-    let api = Api::new(group.replica(0).clone(), Board::default(), "secret");
+    let api = Api::new(group.replica(0).clone(), LeaderHandle::default(), "secret");
     let mut request = submission(&["true"]);
     request.job.as_mut().expect("a job").shape = Some(v1::Shape { nodes: 1, gpus_per_rank: 4, ..Default::default() });
     let mut told = Vec::new();

@@ -3,7 +3,7 @@
 use proto::v1;
 use proto::v1::jobs_server::Jobs;
 use raft_node::api::Api;
-use raft_node::leader::Board;
+use raft_node::leader::LeaderHandle;
 use raft_node::replica::{Mode, Options, Replica, StartError};
 use raft_node::survivor::{self, SurvivorError};
 use tonic::Request;
@@ -14,7 +14,7 @@ async fn submit(replica: &Replica) -> u64 {
     let body = v1::Body { argv: vec!["true".to_owned()], ..Default::default() };
     let job = v1::JobSpec { body: Some(body), ..Default::default() };
     let submit = v1::SubmitJobRequest::new(job, "u");
-    let api = Api::new(replica.clone(), Board::default(), "secret");
+    let api = Api::new(replica.clone(), LeaderHandle::default(), "secret");
     api.submit_job(Request::new(submit)).await.expect("accepted").into_inner().job_id
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use criterion::{BenchmarkId, Criterion};
 use rustix::time::{ClockId, clock_gettime};
-use scheduling::choose::Want;
+use scheduling::choose::GpuRequest;
 use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::why;
 use site::{Site, gpus, hgx, mock_v100, on_nodes};
@@ -152,7 +152,7 @@ impl Case {
     }
 
     fn cycle(&self, cache: &mut Cache, round: u64) -> Plan {
-        let limits = Limits { steps: u64::MAX, planned_starts: Some(self.planned_starts), ..Limits::of_leader() };
+        let limits = Limits { steps: u64::MAX, planned_starts: Some(self.planned_starts), ..Limits::for_leader() };
         plan(&self.states[round as usize % 2], cache, &limits, &self.site.unheard)
     }
 
@@ -282,7 +282,7 @@ fn choosing(criterion: &mut Criterion) -> Vec<String> {
                 let began = cpu_time();
                 for round in 0..rounds {
                     let (free, gpus) = (round % (1 << gpus), 1 + (round / 7) as u32 % gpus);
-                    let want = Want { gpus, several_nodes: false, min_mbps: 0 };
+                    let want = GpuRequest { gpus, several_nodes: false, min_mbps: 0 };
                     let _ = black_box(cache.choose(&site.state, class, u128::from(free), want));
                 }
                 let took = cpu_time() - began;

@@ -5,32 +5,32 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::{Amounts, Tenant};
-use statemachine::command::PlacePart;
+use statemachine::command::PlacementPart;
 use statemachine::{State, TenantId, Token};
 
-use crate::holding::{ENDLESS_MS, lease_end_ms, runs_on};
-use crate::quota::{Planned, reason, used};
+use crate::holding::{ENDLESS_MS, lease_end_ms, runs_indefinitely};
+use crate::quota::{PlannedUsage, reason, used};
 use crate::reason::Reason;
 
 /// Most tenants a cycle that keep room for a job which their limit holds back: each costs a search for its start.
-const TRIES: usize = 16;
+const MAX_TENANTS_PER_CYCLE: usize = 16;
 
 #[derive(Default)]
-pub(crate) struct Allowances {
-    kept: Vec<Kept>,
+pub(crate) struct QuotaHeadroom {
+    kept: Vec<ReservedQuota>,
     /// Tenants whose limit has held back a job.
     tried: BTreeSet<TenantId>,
     /// Found once they are needed.
-    ends: Option<Ends>,
+    ends: Option<LeaseEnds>,
     /// What tenants with limits get by this cycle, and until when.
     placed: Vec<(TenantId, u64, Amounts)>,
 }
 
 /// The leases below each tenant with a limit and their ends, without those that run on.
-type Ends = BTreeMap<TenantId, Vec<(u64, Token)>>;
+type LeaseEnds = BTreeMap<TenantId, Vec<(u64, Token)>>;
 
 /// What a tenant with a limit uses from the start of a waiting job on.
-struct Kept {
+struct ReservedQuota {
     tenant: TenantId,
     from_ms: u64,
     /// By that job alone.
@@ -39,10 +39,10 @@ struct Kept {
     used: Amounts,
 }
 
-impl Allowances {
+impl QuotaHeadroom {
     /// No other job of this cycle was held back by the tenant's limit.
     pub fn is_first(&mut self, tenant: TenantId) -> bool {
-        self.tried.len() < TRIES && self.tried.insert(tenant)
+        self.tried.len() < MAX_TENANTS_PER_CYCLE && self.tried.insert(tenant)
     }
 
     /// When a job that takes so much is within the limits of its tenant and of those above, by the ends of what runs. From
@@ -51,7 +51,7 @@ impl Allowances {
         &mut self,
         state: &State,
         (tenant, takes): (TenantId, &Amounts),
-        planned: &Planned,
+        planned: &PlannedUsage,
         steps: &mut u64,
     ) -> Option<u64> {
         let mut within_ms = state.meta.clock_ms;
@@ -73,7 +73,7 @@ impl Allowances {
         state: &State,
         (tenant, takes): (TenantId, &Amounts),
         from_ms: u64,
-        planned: &Planned,
+        planned: &PlannedUsage,
         steps: &mut u64,
     ) {
         for (id, bounded) in bounded(state, tenant) {
@@ -84,7 +84,7 @@ impl Allowances {
                 if other.from_ms <= from_ms { used.add(&other.takes) } else { other.used.add(takes) }
             }
             used.add(takes);
-            self.kept.push(Kept { tenant: id, from_ms, takes: takes.clone(), used });
+            self.kept.push(ReservedQuota { tenant: id, from_ms, takes: takes.clone(), used });
         }
     }
 
@@ -100,10 +100,10 @@ impl Allowances {
     }
 
     /// The limit by which these parts, which end at `until_ms`, would keep another job from its start.
-    pub fn hit_by(&self, state: &State, tenant: TenantId, parts: &[PlacePart], until_ms: u64) -> Option<Reason> {
+    pub fn hit_by(&self, state: &State, tenant: TenantId, parts: &[PlacementPart], until_ms: u64) -> Option<Reason> {
         let mut kept = self.kept.iter().filter(|kept| kept.from_ms < until_ms).peekable();
         kept.peek()?;
-        let asks = state.amounts_of(parts.iter().map(PlacePart::takes));
+        let asks = state.amounts_of(parts.iter().map(PlacementPart::takes));
         let hit = kept.find_map(|kept| {
             let (id, bounded) = bounded(state, tenant).find(|(id, _)| *id == kept.tenant)?;
             bounded.hit(id, &kept.used, &asks)
@@ -130,10 +130,10 @@ fn bounded(state: &State, tenant: TenantId) -> impl Iterator<Item = (TenantId, &
     state.tenant_chain(tenant).filter(|(_, tenant)| tenant.policy.is_bounded())
 }
 
-fn ends_of(state: &State, steps: &mut u64) -> Ends {
+fn ends_of(state: &State, steps: &mut u64) -> LeaseEnds {
     *steps += state.leases.len() as u64;
-    let mut ends = Ends::new();
-    for (token, lease) in state.leases.iter().filter(|(_, lease)| !runs_on(state, &lease.value)) {
+    let mut ends = LeaseEnds::new();
+    for (token, lease) in state.leases.iter().filter(|(_, lease)| !runs_indefinitely(state, &lease.value)) {
         let Some(job) = state.jobs.get(&lease.value.task.job) else { continue };
         let end_ms = lease_end_ms(state, &lease.value).unwrap_or(ENDLESS_MS);
         for (id, _) in bounded(state, job.value.tenant) {

@@ -17,30 +17,30 @@ use crate::links::{Links, Mask, bit, first, slots};
 pub const NO_COMMUNICATION: u32 = u32::MAX;
 
 /// Machines up to this size have the value of every set at hand. For larger ones each value is computed when needed.
-const CACHED_GPUS: usize = 8;
+const MAX_CACHED_GPUS: usize = 8;
 
 /// Sets up to this size are searched cycle by cycle (2,520 for 8). A larger set has the order of the PCIe tree as its
 /// ring.
-const EXACT_GPUS: u32 = 8;
+const MAX_EXACT_GPUS: u32 = 8;
 
 /// A hop over a host bridge of an Intel CPU costs a fifth more (NCCL's P2P overhead).
 const INTEL_OVERHEAD: f64 = 1.2;
 
 /// The part of a link's bandwidth that is left when the bytes are staged in host memory.
-const STAGED: f64 = 0.7;
+const HOST_STAGING_FACTOR: f64 = 0.7;
 
 /// Bandwidths of every set of GPUs of one machine class.
 #[derive(Clone, Debug)]
 pub struct BandwidthTable {
     links: Links,
-    /// By mask; empty on machines above `CACHED_GPUS`.
+    /// By mask; empty on machines above `MAX_CACHED_GPUS`.
     cached: Vec<u32>,
 }
 
 impl BandwidthTable {
     pub fn new(class: &Class) -> Self {
         let links = Links::new(class);
-        let sets = if links.gpus() <= CACHED_GPUS { 1 << links.gpus() } else { 0 };
+        let sets = if links.gpus() <= MAX_CACHED_GPUS { 1 << links.gpus() } else { 0 };
         let cached = (0..sets).map(|set| predict(&links, set)).collect();
         Self { links, cached }
     }
@@ -66,7 +66,7 @@ impl BandwidthTable {
         if self.links.inside_one_switch(set) || set.count_ones() <= 2 {
             return slots(set).collect();
         }
-        if set.count_ones() > EXACT_GPUS {
+        if set.count_ones() > MAX_EXACT_GPUS {
             return tree_order(&self.links, set);
         }
         let over_nvlink = nvlink_packing(&self.links, set) >= best_ring(&self.links, set).0;
@@ -80,7 +80,7 @@ fn predict(links: &Links, set: Mask) -> u32 {
         0 => 0,
         1 => NO_COMMUNICATION,
         _ if links.inside_one_switch(set) => switched(links, set),
-        2..=EXACT_GPUS => nvlink_packing(links, set).max(best_ring(links, set).0),
+        2..=MAX_EXACT_GPUS => nvlink_packing(links, set).max(best_ring(links, set).0),
         _ => ring_mbps(links, &tree_order(links, set)),
     }
 }
@@ -170,7 +170,7 @@ fn best_ring(links: &Links, set: Mask) -> (u32, Vec<u8>) {
 fn ring_mbps(links: &Links, ring: &[u8]) -> u32 {
     let facts = links.facts();
     let mut slowest = f64::INFINITY;
-    let mut shared = Shared::default();
+    let mut shared = ResourceLoad::default();
     for (position, &from) in ring.iter().enumerate() {
         let to = ring[(position + 1) % ring.len()];
         if links.nvlinks(from, to) > 0 {
@@ -189,7 +189,7 @@ fn ring_mbps(links: &Links, ring: &[u8]) -> u32 {
         }
         let (here, there) = (links.numa(from), links.numa(to));
         if class == PciClass::Sys && here != there {
-            let staged = if facts.p2p { 1.0 } else { STAGED };
+            let staged = if facts.p2p { 1.0 } else { HOST_STAGING_FACTOR };
             shared.add(Resource::Socket { from: here, to: there }, f64::from(facts.inter_socket_mbps) * staged);
         }
     }
@@ -200,7 +200,7 @@ fn ring_mbps(links: &Links, ring: &[u8]) -> u32 {
 /// The part of the PCIe link's bandwidth that a hop of this class gets.
 fn host_factor(facts: &Class, class: PciClass) -> f64 {
     if !facts.p2p {
-        return STAGED;
+        return HOST_STAGING_FACTOR;
     }
     match class {
         PciClass::Phb | PciClass::Node | PciClass::Sys if facts.intel_cpu => 1.0 / INTEL_OVERHEAD,
@@ -224,11 +224,11 @@ enum Resource {
 
 /// Time that one byte needs on each shared resource, summed over the hops that cross it.
 #[derive(Default)]
-struct Shared {
+struct ResourceLoad {
     loads: Vec<(Resource, f64)>,
 }
 
-impl Shared {
+impl ResourceLoad {
     fn cross_uplink(&mut self, level: u8, up: bool, group: Mask, mbps: f64) {
         if group.count_ones() > 1 {
             self.add(Resource::Uplink { level, up, group: group.trailing_zeros() }, mbps);

@@ -4,17 +4,17 @@ use statemachine::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State, fit};
 
-use crate::cache::{Able, Cache};
-use crate::choices::Choices;
-use crate::chosen::Chosen;
-use crate::fleet::{Alike, Fleet};
+use crate::cache::{FeasibleShapes, Cache};
+use crate::choices::GpuSelectionCache;
+use crate::chosen::AllowedNodes;
+use crate::fleet::{EquivalentNodes, Fleet};
 use crate::machines::Machines;
-use crate::reason::{Away, Best, Lack, Needs, Reason};
-use crate::selection::{gone, told, type_names};
-use crate::survey::{Asked, Room, Step, Survey, Tally, name_of};
+use crate::reason::{UnavailableNodes, ClosestNode, Shortfall, Requirements, Reason};
+use crate::selection::{removed_nodes, describe_selector, type_names};
+use crate::survey::{SurveyQuery, FittingNodes, Step, Survey, Tally, name_of};
 
 /// Most domains, or machines, that a reason names.
-const NAMED: usize = 4;
+const MAX_LISTED_NAMES: usize = 4;
 
 /// The first thing that a shape lacks on these machines; `Reason::Soon` if it lacks nothing.
 ///
@@ -28,13 +28,13 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
     cache.fleet.follow(machines);
     let (chosen, allowed) = (cache.fleet.chosen_by(shape), cache.fleet.allowed(shape));
     let own = shape.machines.as_ref().filter(|selector| !selector.account.is_empty() || !selector.things.is_empty());
-    let own = own.map(|selector| Selector { containers: selector.containers, ..selector.asked() });
+    let own = own.map(|selector| Selector { containers: selector.containers, ..selector.user_specified() });
     let own = own.filter(|own| !own.is_empty()).map(|own| cache.fleet.chosen(&own));
     let Cache { choices, fleet, able, .. } = cache;
     let fleet = &*fleet;
     let open = fleet.in_window(machines, chosen.as_ref());
     let present: Vec<GpuTypeId> = fleet.present().collect();
-    let question = Question {
+    let question = BottleneckQuery {
         state,
         fleet,
         shape,
@@ -64,28 +64,28 @@ pub(crate) fn bottleneck(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
 
 /// How close a shape is to a start: idle machines would do; enough are in service; the step where they fall short, how
 /// many pass it, and how much the best of the others has.
-type Progress = (bool, bool, Step, u32, u64);
+type Closeness = (bool, bool, Step, u32, u64);
 
-struct Question<'a> {
+struct BottleneckQuery<'a> {
     state: &'a State,
     fleet: &'a Fleet,
     shape: &'a Shape,
     /// The machines that the job's own selection allows.
-    idle: Vec<Alike<'a>>,
+    idle: Vec<EquivalentNodes<'a>>,
     /// Those of them in the job's reservation, if it names one.
-    open: Option<Vec<Alike<'a>>>,
+    open: Option<Vec<EquivalentNodes<'a>>>,
     /// If some machine lacks the user's account or a thing, the machines that the user selected; `None` = all.
-    own: Option<&'a Chosen>,
+    own: Option<&'a AllowedNodes>,
     /// How many machines the job's selection allows, and how many there are.
     allowed: Option<(u32, u32)>,
     /// The job's reservation; empty = none.
     inside: &'a str,
 }
 
-impl Question<'_> {
+impl BottleneckQuery<'_> {
     /// The reason if the GPUs are of these types.
-    fn answer(&self, choices: &mut Choices, able: &mut Able, types: &[GpuTypeId]) -> (Progress, Reason) {
-        let asked = Asked { shape: self.shape, types };
+    fn answer(&self, choices: &mut GpuSelectionCache, able: &mut FeasibleShapes, types: &[GpuTypeId]) -> (Closeness, Reason) {
+        let asked = SurveyQuery { shape: self.shape, types };
         // Of jobs in a reservation other machines are asked for.
         let away = match able.away(self.shape, types).filter(|_| self.open.is_none()) {
             Some(away) => away,
@@ -111,7 +111,7 @@ impl Question<'_> {
     }
 
     /// What would keep the shape waiting even if all machines were idle.
-    fn bound_if_idle(&self, choices: &mut Choices, asked: Asked<'_>, idle: &Survey<'_>) -> Option<(Progress, Reason)> {
+    fn bound_if_idle(&self, choices: &mut GpuSelectionCache, asked: SurveyQuery<'_>, idle: &Survey<'_>) -> Option<(Closeness, Reason)> {
         let needed = u32::from(self.shape.nodes);
         if let Some((able, reason)) = self.kept_out(choices, asked, idle) {
             return Some(((false, false, Step::Allowed, able, 0), reason));
@@ -128,18 +128,18 @@ impl Question<'_> {
     }
 
     /// These machines could not run the shape, were they all idle and in service.
-    fn short_if_idle(&self, idle: &Survey<'_>, needed: u32) -> Option<(Progress, Reason)> {
+    fn short_if_idle(&self, idle: &Survey<'_>, needed: u32) -> Option<(Closeness, Reason)> {
         if let Some((step, tally)) = idle.short_step(needed) {
             return Some(((false, false, step, tally.passed, tally.has()), self.never(step, tally)));
         }
         let (domain, able) = idle.short_domain(needed, |room| room.able)?;
-        let lack = Lack::Domain { domain, able };
+        let lack = Shortfall::Domain { domain, able };
         Some(((false, false, Step::Together, able, 0), Reason::Never { needs: self.needs(None), lack }))
     }
 
     /// The job's own selection of machines is the obstacle: it leaves too few, or too few that could run the job
     /// although the cluster has enough.
-    fn kept_out(&self, choices: &mut Choices, asked: Asked<'_>, idle: &Survey<'_>) -> Option<(u32, Reason)> {
+    fn kept_out(&self, choices: &mut GpuSelectionCache, asked: SurveyQuery<'_>, idle: &Survey<'_>) -> Option<(u32, Reason)> {
         let ((allowed, machines), needed) = (self.allowed?, u32::from(self.shape.nodes));
         let is_short = |idle: &Survey<'_>| {
             idle.short_step(needed).is_some() || idle.short_domain(needed, |room| room.able).is_some()
@@ -150,7 +150,7 @@ impl Question<'_> {
         if let Some(reason) = self.no_device(needed) {
             return Some((idle.all.able, reason));
         }
-        if let Some(reason) = self.lacking(choices, asked, is_short, Away::default()) {
+        if let Some(reason) = self.lacking(choices, asked, is_short, UnavailableNodes::default()) {
             return Some((idle.all.able, reason));
         }
         let all = asked.survey_idle(self.state, choices, &self.fleet.alike(None));
@@ -158,11 +158,11 @@ impl Question<'_> {
             return None;
         }
         let (able, others) = (idle.all.able, all.all.able.saturating_sub(idle.all.able));
-        if self.shape.machines.as_ref().is_some_and(|selector| selector.containers && selector.asked().is_empty()) {
+        if self.shape.machines.as_ref().is_some_and(|selector| selector.containers && selector.user_specified().is_empty()) {
             return Some((able, Reason::Containers { needs: self.needs(None), able, others }));
         }
-        let text = self.shape.machines.as_ref().map_or_else(String::new, |selector| told(selector));
-        let gone = self.shape.machines.as_ref().map_or_else(Vec::new, |selector| gone(self.state, selector));
+        let text = self.shape.machines.as_ref().map_or_else(String::new, |selector| describe_selector(selector));
+        let gone = self.shape.machines.as_ref().map_or_else(Vec::new, |selector| removed_nodes(self.state, selector));
         Some((
             able,
             Reason::Constraint {
@@ -180,7 +180,7 @@ impl Question<'_> {
     fn too_small(&self, idle: &Survey<'_>) -> String {
         let short = idle.short_step(self.shape.nodes.into()).filter(|(_, tally)| tally.nearest().is_some());
         let Some((step, tally)) = short else { return String::new() };
-        let (Best { node, has }, needs) = (tally.best(self.state), self.needs(tally.nearest()));
+        let (ClosestNode { node, has }, needs) = (tally.best(self.state), self.needs(tally.nearest()));
         match step {
             Step::Gpus if needs.types.is_empty() => format!("GPUs: {node} has {has}, it needs {}", needs.gpus),
             Step::Gpus => format!("{} GPUs: {node} has {has}, it needs {}", needs.types.join(" or "), needs.gpus),
@@ -199,18 +199,18 @@ impl Question<'_> {
         };
         let mut asked = self.shape.devices()?.iter().map(|(of, count)| (of, *count, able(of, *count)));
         let (of, count, able) = asked.find(|(.., able)| *able < needed)?;
-        let lack = Lack::Devices { of: of.clone(), count, able };
-        Some(Reason::Never { needs: Needs { allowed: None, ..self.needs(None) }, lack })
+        let lack = Shortfall::Devices { of: of.clone(), count, able };
+        Some(Reason::Never { needs: Requirements { allowed: None, ..self.needs(None) }, lack })
     }
 
     /// With the account of the job's user, or a thing that the job needs, on the machines that lack it, there would be
     /// enough. `away`: those that have it, and take no job now.
     fn lacking(
         &self,
-        choices: &mut Choices,
-        asked: Asked<'_>,
+        choices: &mut GpuSelectionCache,
+        asked: SurveyQuery<'_>,
         is_short: impl Fn(&Survey<'_>) -> bool,
-        away: Away,
+        away: UnavailableNodes,
     ) -> Option<Reason> {
         let selector = self.shape.machines.as_ref()?;
         let wanted = [&selector.account].into_iter().filter(|account| !account.is_empty()).chain(&selector.things);
@@ -221,8 +221,8 @@ impl Question<'_> {
         if is_short(&idle) && (has_enough || self.own.is_some()) {
             return None;
         }
-        let more = names.len().saturating_sub(NAMED);
-        names.truncate(NAMED);
+        let more = names.len().saturating_sub(MAX_LISTED_NAMES);
+        names.truncate(MAX_LISTED_NAMES);
         let needs = self.needs(None);
         Some(match *what == selector.account {
             true => Reason::Account { needs, user: what.clone(), nodes: names, more, away },
@@ -243,48 +243,48 @@ impl Question<'_> {
 
     /// Too few of the machines that could run it are in service, in all or in each domain.
     fn nodes_out(&self, idle: &Survey<'_>, needed: u32) -> Option<Reason> {
-        let told = |room: Room, domain: String| {
-            let Room { able, out, silent, sick } = room;
+        let told = |room: FittingNodes, domain: String| {
+            let FittingNodes { able, out, silent, sick } = room;
             Reason::NodesOut { needs: self.needs(None), able, out, silent, sick, domain }
         };
         if idle.all.in_service() < needed {
             return Some(told(idle.all, String::new()));
         }
-        idle.short_domain(needed, Room::in_service)?;
+        idle.short_domain(needed, FittingNodes::in_service)?;
         let fullest = idle.rooms.iter().max_by_key(|(_, room)| (room.able >= needed, room.in_service()));
         fullest.map(|(domain, room)| told(*room, name_of(domain)))
     }
 
     /// Names the domains where the most machines have room.
-    fn apart(&self, now: &Survey<'_>, away: Away) -> Reason {
+    fn apart(&self, now: &Survey<'_>, away: UnavailableNodes) -> Reason {
         let mut rooms: Vec<(String, u32)> =
             now.rooms.iter().map(|(domain, room)| (name_of(domain), room.able)).collect();
         rooms.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));
-        let more = rooms.len().saturating_sub(NAMED);
-        rooms.truncate(NAMED);
+        let more = rooms.len().saturating_sub(MAX_LISTED_NAMES);
+        rooms.truncate(MAX_LISTED_NAMES);
         Reason::Topology { needs: self.needs(None), rooms, more: u32::try_from(more).unwrap_or(u32::MAX), away }
     }
 
     fn never(&self, step: Step, tally: &Tally) -> Reason {
         let lack = match step {
             // None is nearest if the job's selection leaves no machine of its reservation.
-            _ if tally.passed > 0 || tally.nearest().is_none() => Lack::Machines { able: tally.passed },
-            Step::Gpus => Lack::Gpus(tally.best(self.state)),
-            Step::Cores => Lack::Cores(tally.best(self.state)),
-            Step::Memory => Lack::Memory(tally.best(self.state)),
+            _ if tally.passed > 0 || tally.nearest().is_none() => Shortfall::Machines { able: tally.passed },
+            Step::Gpus => Shortfall::Gpus(tally.best(self.state)),
+            Step::Cores => Shortfall::Cores(tally.best(self.state)),
+            Step::Memory => Shortfall::Memory(tally.best(self.state)),
             Step::Devices | Step::Links | Step::Leases | Step::Together | Step::Allowed | Step::Fits => {
-                Lack::Bandwidth(tally.best(self.state))
+                Shortfall::Bandwidth(tally.best(self.state))
             }
         };
         Reason::Never { needs: self.needs(tally.nearest()), lack }
     }
 
-    fn busy(&self, step: Step, tally: &Tally, unhealthy: u32, away: Away) -> Reason {
+    fn busy(&self, step: Step, tally: &Tally, unhealthy: u32, away: UnavailableNodes) -> Reason {
         let (needs, ready, best) = (self.needs(tally.nearest()), tally.passed, tally.best(self.state));
         match step {
             Step::Gpus => Reason::GpusBusy { needs, ready, best, unhealthy, away },
             Step::Devices => {
-                let group = tally.nearest().and_then(|id| self.fleet.of(id)).map(|number| self.fleet.group(number));
+                let group = tally.nearest().and_then(|id| self.fleet.group_of(id)).map(|number| self.fleet.group(number));
                 let (of, _) = group.and_then(|group| group.face.short_device(self.shape)).unwrap_or_default();
                 let count = self.shape.devices().and_then(|devices| devices.get(of)).copied().unwrap_or(0);
                 Reason::DevicesBusy { needs, of: of.to_owned(), count, ready, best, away }
@@ -300,10 +300,10 @@ impl Question<'_> {
 
     /// `nearest` is the machine for which cores and memory are told: where the job states none, they depend on the
     /// machine.
-    fn needs(&self, nearest: Option<NodeId>) -> Needs {
+    fn needs(&self, nearest: Option<NodeId>) -> Requirements {
         let nearest = nearest.and_then(|id| self.state.nodes.get(&id));
         let (cores, mem_mib) = nearest.map_or((0, 0), |node| fit::request_on(&node.value, self.shape));
-        Needs {
+        Requirements {
             machines: self.shape.nodes.into(),
             gpus: self.shape.gpus_per_node(),
             types: type_names(self.state, &self.shape.gpu_types),

@@ -6,37 +6,37 @@ use std::sync::Arc;
 use statemachine::spec::Shape;
 use statemachine::{ClassId, GpuTypeId, NodeId, State};
 
-use crate::choices::Choices;
-use crate::choose::{Choice, Shortage, Want};
-use crate::cuts::Cutting;
+use crate::choices::GpuSelectionCache;
+use crate::choose::{GpuSelection, Shortage, GpuRequest};
+use crate::cuts::LayoutCache;
 use crate::fleet::Fleet;
-use crate::holding::Held;
+use crate::holding::AllocationIndex;
 use crate::links::Mask;
-use crate::reason::Away;
-use crate::tables::Tables;
+use crate::reason::UnavailableNodes;
+use crate::tables::BandwidthCache;
 
 /// Most shapes kept in each map below; at the limit the map is emptied.
-const SHAPES: usize = 16_384;
+const MAX_CACHED_SHAPES: usize = 16_384;
 
 /// Everything here follows from the state: with an empty cache the plan is the same, but slower.
 #[derive(Clone, Debug, Default)]
 pub struct Cache {
-    pub(crate) choices: Choices,
+    pub(crate) choices: GpuSelectionCache,
     pub(crate) fleet: Fleet,
-    pub(crate) able: Able,
-    pub(crate) cutting: Cutting,
-    pub(crate) seatless: Seatless,
-    pub(crate) held: Arc<Held>,
+    pub(crate) able: FeasibleShapes,
+    pub(crate) cutting: LayoutCache,
+    pub(crate) seatless: UnplaceableShapes,
+    pub(crate) held: Arc<AllocationIndex>,
 }
 
 impl Cache {
     /// An empty cache that shares these bandwidth tables.
-    pub fn with(tables: &Tables) -> Self {
-        Self { choices: Choices::with(tables.clone()), ..Self::default() }
+    pub fn with(tables: &BandwidthCache) -> Self {
+        Self { choices: GpuSelectionCache::with(tables.clone()), ..Self::default() }
     }
 
     /// The best set of a machine's usable GPUs, cached.
-    pub fn choose(&mut self, state: &State, class: ClassId, usable: Mask, want: Want) -> &Result<Choice, Shortage> {
+    pub fn choose(&mut self, state: &State, class: ClassId, usable: Mask, want: GpuRequest) -> &Result<GpuSelection, Shortage> {
         self.choices.choose(state, class, usable, want)
     }
 
@@ -47,8 +47,8 @@ impl Cache {
 
     /// Brings the cache up to this state before a plan. `unheard` are the silent machines.
     pub(crate) fn begin(&mut self, state: &State, unheard: &BTreeSet<NodeId>) {
-        if !self.choices.keep_what_holds(state) || self.seatless.since.len() >= SHAPES {
-            self.seatless = Seatless::default();
+        if !self.choices.revalidate(state) || self.seatless.since.len() >= MAX_CACHED_SHAPES {
+            self.seatless = UnplaceableShapes::default();
         }
         self.fleet.begin(state, unheard);
         self.able.begin(self.fleet.facts());
@@ -60,15 +60,15 @@ impl Cache {
 /// Shapes that the machines in service could run if they were idle, by shape and GPU types: how many machines that
 /// could run them don't. This depends on what machines are, not on what runs there.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Able {
+pub(crate) struct FeasibleShapes {
     /// `Fleet::facts` when this was computed.
     facts: u64,
-    away: BTreeMap<Shape, BTreeMap<Vec<GpuTypeId>, Away>>,
+    away: BTreeMap<Shape, BTreeMap<Vec<GpuTypeId>, UnavailableNodes>>,
 }
 
-impl Able {
+impl FeasibleShapes {
     fn begin(&mut self, facts: u64) {
-        if self.facts != facts || self.away.len() >= SHAPES {
+        if self.facts != facts || self.away.len() >= MAX_CACHED_SHAPES {
             (self.facts, self.away) = (facts, BTreeMap::new());
         }
     }
@@ -78,22 +78,22 @@ impl Able {
         self.away.contains_key(shape)
     }
 
-    pub fn away(&self, shape: &Shape, types: &[GpuTypeId]) -> Option<Away> {
+    pub fn away(&self, shape: &Shape, types: &[GpuTypeId]) -> Option<UnavailableNodes> {
         self.away.get(shape)?.get(types).copied()
     }
 
-    pub fn note(&mut self, shape: &Shape, types: &[GpuTypeId], away: Away) {
+    pub fn note(&mut self, shape: &Shape, types: &[GpuTypeId], away: UnavailableNodes) {
         self.away.entry(shape.clone()).or_default().insert(types.to_vec(), away);
     }
 }
 
 /// Shapes for which too few machines had room, with `Fleet::moves` at that time.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seatless {
+pub(crate) struct UnplaceableShapes {
     since: BTreeMap<Shape, u64>,
 }
 
-impl Seatless {
+impl UnplaceableShapes {
     pub fn since(&self, shape: &Shape) -> Option<u64> {
         self.since.get(shape).copied()
     }

@@ -7,36 +7,36 @@ use statemachine::domain::Topology;
 use statemachine::fit::{is_unfit, request_on};
 use statemachine::record::{Job, Node, NodeAdmin};
 use statemachine::spec::{JobSpec, Shape};
-use statemachine::state::{Kin, Waiter};
+use statemachine::state::{SchedulingClass, Waiter};
 use statemachine::{GpuTypeId, State, TaskKey, TenantId};
 
 use crate::cache::Cache;
 use crate::outcome::waiter_of;
-use crate::outlook::{Known, Look, Start, Steps};
-use crate::reason::{Lack, Reason, is_never};
+use crate::outlook::{ForecastContext, TaskForecast, Start, StepBudget};
+use crate::reason::{Shortfall, Reason, is_never};
 use crate::selection::wider;
 
 /// Most steps of the planner for one change, and for all together. Behind a very long queue not all changes are tried.
-const STEPS_OF_A_CHANGE: Steps = Steps { turn: 200_000, starts: 50_000 };
-const STEPS_OF_CHANGES: u64 = 300_000;
+const MAX_STEPS_PER_SUGGESTION: StepBudget = StepBudget { turn: 200_000, starts: 50_000 };
+const MAX_TOTAL_STEPS: u64 = 300_000;
 /// Most changes that are told.
-const CHANGES: usize = 3;
+const MAX_SUGGESTIONS: usize = 3;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// How long a person takes to read an answer and to type what it proposes. A change that would not help by then is not
 /// told.
-const TYPING_MS: u64 = 30_000;
+const USER_REACTION_DELAY_MS: u64 = 30_000;
 /// Most tenants that are tried instead.
-const TENANTS: usize = 8;
+const MAX_TENANTS_TRIED: usize = 8;
 /// Most machines out of service whose return is tried.
-const RETURNS: usize = 8;
+const MAX_RESUMES_TRIED: usize = 8;
 
 /// What an operator types before the name of a machine that is out of service.
-pub(crate) const RESUME: &str = "ares node resume ";
+pub(crate) const RESUME_COMMAND: &str = "ares node resume ";
 
 /// Another request for the job, or something that an operator can do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Change {
+pub struct Suggestion {
     /// As typed: options of `ares submit`, or a whole command.
     pub ask: String,
     pub start: Start,
@@ -44,7 +44,7 @@ pub struct Change {
 
 /// What a change is about. A second change of the same kind is told only if the job starts even sooner.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum SuggestionKind {
     Limit,
     Type,
     Topology,
@@ -60,24 +60,24 @@ enum Kind {
 }
 
 /// A state with a changed request, and how to ask for that.
-struct Instead {
-    kind: Kind,
+struct Alternative {
+    kind: SuggestionKind,
     ask: String,
     state: State,
 }
 
 /// The changes that start the task now, or sooner than `latest`; those that cost a person least come first. With a time limit
 /// of `fits_ms` it would end before a reservation that it now steps over.
-pub(crate) fn changes(
+pub(crate) fn suggest(
     state: &State,
     cache: &mut Cache,
-    known: Known<'_>,
+    known: ForecastContext<'_>,
     (task, job): (TaskKey, &Job),
     (reason, fits_ms): (&Reason, Option<u64>),
     (latest, cut_short): (Start, bool),
-) -> Vec<Change> {
-    let mut found: Vec<Change> = Vec::new();
-    let mut best: Vec<(Kind, Start)> = Vec::new();
+) -> Vec<Suggestion> {
+    let mut found: Vec<Suggestion> = Vec::new();
+    let mut best: Vec<(SuggestionKind, Start)> = Vec::new();
     let mut steps = 0;
     let all = alternatives(state, (task, job), (reason, fits_ms));
     let count = all.len() as u64;
@@ -91,34 +91,34 @@ pub(crate) fn changes(
         instead.state.jobs.update(&task.job, |job| {
             let limit_ms = &mut job.value.spec.limit_ms;
             if *limit_ms > 0 {
-                *limit_ms = limit_ms.saturating_add(TYPING_MS);
+                *limit_ms = limit_ms.saturating_add(USER_REACTION_DELAY_MS);
             }
         });
         // An equal part of what is left, so that the last ones are tried too. If too many tasks stand before this one to
         // find their starts, only a start now can be found.
-        let part = (STEPS_OF_CHANGES - steps) / (count - nth);
-        let starts = if cut_short { 0 } else { part.min(STEPS_OF_A_CHANGE.starts) };
-        let look = Look::at(&instead.state, cache, known, task, (Steps { starts, ..STEPS_OF_A_CHANGE }, false));
+        let part = (MAX_TOTAL_STEPS - steps) / (count - nth);
+        let starts = if cut_short { 0 } else { part.min(MAX_STEPS_PER_SUGGESTION.starts) };
+        let look = TaskForecast::at(&instead.state, cache, known, task, (StepBudget { starts, ..MAX_STEPS_PER_SUGGESTION }, false));
         let start = look.start();
         steps += look.steps;
         if is_sooner(start, to_beat) {
             best.push((instead.kind, start));
-            found.push(Change { ask: instead.ask, start });
+            found.push(Suggestion { ask: instead.ask, start });
         }
-        if steps >= STEPS_OF_CHANGES || found.iter().filter(|change| change.start == Start::Now).count() >= CHANGES {
+        if steps >= MAX_TOTAL_STEPS || found.iter().filter(|change| change.start == Start::Now).count() >= MAX_SUGGESTIONS {
             break;
         }
     }
     // Immediate starts come first; equal ones stay in the order of their cost.
     found.sort_by_key(|change| change.start);
-    found.truncate(CHANGES);
+    found.truncate(MAX_SUGGESTIONS);
     found
 }
 
 /// A later start that gains less than it takes to ask for it is no gain.
 fn is_sooner(start: Start, than: Start) -> bool {
     match (start, than) {
-        (Start::At(at_ms), Start::At(than_ms)) => at_ms.saturating_add(TYPING_MS) <= than_ms,
+        (Start::At(at_ms), Start::At(than_ms)) => at_ms.saturating_add(USER_REACTION_DELAY_MS) <= than_ms,
         _ => start < than,
     }
 }
@@ -128,44 +128,44 @@ fn alternatives(
     state: &State,
     (task, job): (TaskKey, &Job),
     (reason, fits_ms): (&Reason, Option<u64>),
-) -> Vec<Instead> {
+) -> Vec<Alternative> {
     let mut all = Vec::new();
-    let mut with = |kind: Kind, ask: String, change: &dyn Fn(&mut JobSpec)| {
+    let mut with = |kind: SuggestionKind, ask: String, change: &dyn Fn(&mut JobSpec)| {
         let mut state = state.clone();
         state.jobs.update(&task.job, |job| change(&mut job.value.spec));
-        all.push(Instead { kind, ask, state });
+        all.push(Alternative { kind, ask, state });
     };
-    let shape = &*state.cut_of(&job.spec);
+    let shape = &*state.smallest_layout(&job.spec);
     let now_ms = match reason {
         Reason::Reserved { fits_ms, .. } | Reason::SetAside { fits_ms, .. } => *fits_ms,
         _ => None,
     };
     // The job starts later with the first one, and may run for longer.
     for (limit_ms, typed) in fits_ms.into_iter().chain(now_ms).filter_map(shorter_limit) {
-        with(Kind::Limit, format!("--time-limit {typed}"), &move |spec| spec.limit_ms = limit_ms);
+        with(SuggestionKind::Limit, format!("--time-limit {typed}"), &move |spec| spec.limit_ms = limit_ms);
     }
     for (gpu_type, name) in other_types(state, shape) {
-        with(Kind::Type, format!("--gpu-type {name}"), &move |spec| spec.shape.gpu_types = [gpu_type].into());
+        with(SuggestionKind::Type, format!("--gpu-type {name}"), &move |spec| spec.shape.gpu_types = [gpu_type].into());
     }
     if shape.nodes > 1 && !shape.mix_types && shape.gpus_per_node() > 0 {
-        with(Kind::Type, "--mix-types".to_owned(), &|spec| spec.shape.mix_types = true);
+        with(SuggestionKind::Type, "--mix-types".to_owned(), &|spec| spec.shape.mix_types = true);
     }
     if let Some(topology) = shape.topology.filter(|_| shape.required_level().is_some()) {
         let preferred = Topology { required: false, ..topology };
         let ask = format!("--topology {preferred}");
-        with(Kind::Topology, ask, &move |spec| spec.shape.topology = Some(preferred));
+        with(SuggestionKind::Topology, ask, &move |spec| spec.shape.topology = Some(preferred));
     }
     for (ask, machines) in wider(shape) {
-        with(Kind::Allowed, ask, &move |spec| spec.shape.machines = machines.clone());
+        with(SuggestionKind::Allowed, ask, &move |spec| spec.shape.machines = machines.clone());
     }
     for (ask, smaller) in smaller_requests(state, shape, reason) {
-        with(Kind::Request, ask, &move |spec| spec.shape = smaller.clone());
+        with(SuggestionKind::Request, ask, &move |spec| spec.shape = smaller.clone());
     }
     if job.spec.limit_ms > 0 {
         let mut endless = job.clone();
         endless.spec.limit_ms = 0;
         if state.takes_turns(&endless) {
-            with(Kind::Limit, format!("ares update {} --time-limit none", task.job), &|spec| spec.limit_ms = 0);
+            with(SuggestionKind::Limit, format!("ares update {} --time-limit none", task.job), &|spec| spec.limit_ms = 0);
         }
     }
     for (kind, other) in other_shapes(shape, reason, guaranteed(state, job.tenant, shape)) {
@@ -180,7 +180,7 @@ fn alternatives(
 /// The time limit to propose where a job fits for so long, also as a person types it: `30s`, `9m`, `1h30m`, `20h`. The
 /// margin grows with the length. `None` if too little is left.
 fn shorter_limit(fits_ms: u64) -> Option<(u64, String)> {
-    let most_ms = fits_ms.saturating_sub(TYPING_MS + fits_ms / 50);
+    let most_ms = fits_ms.saturating_sub(USER_REACTION_DELAY_MS + fits_ms / 50);
     let grain_ms = match most_ms {
         0..60_000 => MINUTE_MS / 2,
         60_000..600_000 => MINUTE_MS,
@@ -212,9 +212,9 @@ fn other_types(state: &State, shape: &Shape) -> Vec<(GpuTypeId, String)> {
 fn smaller_requests(state: &State, shape: &Shape, reason: &Reason) -> Vec<(String, Shape)> {
     let ranks = u64::from(shape.ranks_per_node.max(1));
     let (cores, mem_mib, mbps) = match reason {
-        Reason::CoresBusy { best, .. } | Reason::Never { lack: Lack::Cores(best), .. } => (best.has / ranks, 0, 0),
-        Reason::MemBusy { best, .. } | Reason::Never { lack: Lack::Memory(best), .. } => (0, best.has / ranks, 0),
-        Reason::Bandwidth { best, .. } | Reason::Never { lack: Lack::Bandwidth(best), .. } => (0, 0, best.has),
+        Reason::CoresBusy { best, .. } | Reason::Never { lack: Shortfall::Cores(best), .. } => (best.has / ranks, 0, 0),
+        Reason::MemBusy { best, .. } | Reason::Never { lack: Shortfall::Memory(best), .. } => (0, best.has / ranks, 0),
+        Reason::Bandwidth { best, .. } | Reason::Never { lack: Shortfall::Bandwidth(best), .. } => (0, 0, best.has),
         _ => (0, 0, 0),
     };
     let mut smaller = Vec::new();
@@ -250,17 +250,17 @@ fn memory_left(state: &State, shape: &Shape, reason: &Reason) -> Option<u64> {
 }
 
 /// As many GPUs on more machines; then fewer machines; then fewer GPUs. `owed`: GPUs that the job's tenant may take back.
-fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(Kind, Shape)> {
+fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(SuggestionKind, Shape)> {
     let (gpus, mut shapes) = (shape.gpus_per_node(), Vec::new());
     if gpus == 0 {
         return shapes;
     }
-    if let Reason::Never { lack: Lack::Cut(nearest), .. } = reason {
+    if let Reason::Never { lack: Shortfall::Cut(nearest), .. } = reason {
         let open = Shape { nodes: 0, ..shape.clone() };
         let cuts = nearest.fewer.into_iter().chain(nearest.more);
-        shapes.extend(cuts.filter_map(|cut| with_gpus(&open, cut.gpus())).map(|shape| (Kind::Gpus, shape)));
+        shapes.extend(cuts.filter_map(|cut| with_gpus(&open, cut.gpus())).map(|shape| (SuggestionKind::Gpus, shape)));
     }
-    shapes.extend([2, 4].into_iter().filter_map(|parts| spread(shape, parts)).map(|shape| (Kind::Spread, shape)));
+    shapes.extend([2, 4].into_iter().filter_map(|parts| spread(shape, parts)).map(|shape| (SuggestionKind::Spread, shape)));
     let machines = u64::from(shape.nodes);
     let (ready, room) = match reason {
         Reason::Quota { hit, .. } if matches!(hit.what, Resource::Gpus | Resource::GpusOf(_)) => {
@@ -269,8 +269,8 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(Kind, Shape)>
         }
         Reason::GpusBusy { ready, best, .. } => (*ready, best.has),
         Reason::Topology { rooms, .. } => (rooms.first().map_or(0, |(_, ready)| *ready), 0),
-        Reason::Never { lack: Lack::Gpus(best), .. } => (0, best.has),
-        Reason::Never { lack: Lack::Machines { able } | Lack::Domain { able, .. }, .. } => (*able, 0),
+        Reason::Never { lack: Shortfall::Gpus(best), .. } => (0, best.has),
+        Reason::Never { lack: Shortfall::Machines { able } | Shortfall::Domain { able, .. }, .. } => (*able, 0),
         _ => (0, 0),
     };
     let fewer = |counts: &[u64], of: u64| {
@@ -279,11 +279,11 @@ fn other_shapes(shape: &Shape, reason: &Reason, owed: u64) -> Vec<(Kind, Shape)>
     };
     let counts = fewer(&[ready.into(), machines / 2, machines / 4, 1], machines);
     let fewer_machines = counts.filter_map(|nodes| Some(Shape { nodes: u16::try_from(nodes).ok()?, ..shape.clone() }));
-    shapes.extend(fewer_machines.map(|shape| (Kind::Machines, shape)));
+    shapes.extend(fewer_machines.map(|shape| (SuggestionKind::Machines, shape)));
     let all = u64::from(gpus);
     let counts = fewer(&[room, owed / machines.max(1), all / 2, all / 4, 1], all);
     let fewer_gpus = counts.filter_map(|count| with_gpus(shape, u32::try_from(count).ok()?));
-    shapes.extend(fewer_gpus.map(|shape| (Kind::Gpus, shape)));
+    shapes.extend(fewer_gpus.map(|shape| (SuggestionKind::Gpus, shape)));
     shapes
 }
 
@@ -335,40 +335,40 @@ fn flags(before: &Shape, shape: &Shape) -> String {
 }
 
 /// Machines that an operator could return to service.
-fn returns(state: &State) -> impl Iterator<Item = Instead> + '_ {
+fn returns(state: &State) -> impl Iterator<Item = Alternative> + '_ {
     let out = |node: &Node| {
         let is_out = matches!(&node.admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason));
         is_out && !node.admin.is_shut_out()
     };
-    let nodes = state.nodes.iter().filter(move |(_, node)| out(&node.value)).take(RETURNS);
+    let nodes = state.nodes.iter().filter(move |(_, node)| out(&node.value)).take(MAX_RESUMES_TRIED);
     nodes.map(|(id, node)| {
         let mut back = state.clone();
         back.nodes.update(id, |node| node.value.admin = NodeAdmin::Ready);
-        Instead { kind: Kind::Return, ask: format!("{RESUME}{}", node.value.name), state: back }
+        Alternative { kind: SuggestionKind::Return, ask: format!("{RESUME_COMMAND}{}", node.value.name), state: back }
     })
 }
 
 /// Other tenants to submit under, if the tenant's own limit binds: those in which the user has jobs.
-fn other_tenants<'a>(state: &'a State, task: TaskKey, reason: &Reason) -> impl Iterator<Item = Instead> + 'a {
+fn other_tenants<'a>(state: &'a State, task: TaskKey, reason: &Reason) -> impl Iterator<Item = Alternative> + 'a {
     // A job that asks for more than its tenant may ever use is not sent to another one.
     let binds = matches!(reason, Reason::Quota { hit, .. } if !is_never(hit));
     let own = waiter_of(state, task);
     let is_users = move |id, user| state.index.live.get(&(id, user)).is_some_and(|jobs| *jobs > 0);
     let differs = move |id: TenantId| own.is_some_and(|own| own.kin.tenant != id && is_users(id, own.kin.user));
     let others = state.tenants.iter().filter(move |(id, tenant)| binds && differs(**id) && !tenant.removed);
-    others.take(TENANTS).map(move |(id, tenant)| {
+    others.take(MAX_TENANTS_TRIED).map(move |(id, tenant)| {
         let mut other = state.clone();
         if let Some(own) = own {
             other.index.dequeue(&own);
-            other.index.enqueue(Waiter { kin: Kin { tenant: *id, ..own.kin }, ..own });
+            other.index.enqueue(Waiter { kin: SchedulingClass { tenant: *id, ..own.kin }, ..own });
         }
         other.jobs.update(&task.job, |job| job.value.tenant = *id);
-        Instead { kind: Kind::Tenant, ask: format!("--tenant {}", tenant.name), state: other }
+        Alternative { kind: SuggestionKind::Tenant, ask: format!("--tenant {}", tenant.name), state: other }
     })
 }
 
 /// The limit that binds, raised by what is missing.
-fn raised_limit(state: &State, reason: &Reason) -> Option<Instead> {
+fn raised_limit(state: &State, reason: &Reason) -> Option<Alternative> {
     let Reason::Quota { hit, .. } = reason else { return None };
     let wanted = hit.used.saturating_add(hit.asks);
     let name = &state.tenants.get(&hit.tenant)?.name;
@@ -393,7 +393,7 @@ fn raised_limit(state: &State, reason: &Reason) -> Option<Instead> {
             format!("--limit-mem {wanted}MiB")
         }
     })?;
-    Some(Instead { kind: Kind::Quota, ask: format!("ares tenant set {name} {option}"), state: raised })
+    Some(Alternative { kind: SuggestionKind::Quota, ask: format!("ares tenant set {name} {option}"), state: raised })
 }
 
 #[cfg(test)]
@@ -416,7 +416,7 @@ mod tests {
         ] {
             let (limit_ms, typed) = shorter_limit(fits_s * 1_000).unwrap_or_default();
             assert_eq!(typed, wanted, "{fits_s} s");
-            assert!(limit_ms == 0 || limit_ms + TYPING_MS <= fits_s * 1_000, "{fits_s} s");
+            assert!(limit_ms == 0 || limit_ms + USER_REACTION_DELAY_MS <= fits_s * 1_000, "{fits_s} s");
         }
     }
 }

@@ -7,30 +7,30 @@ use statemachine::record::Class;
 use statemachine::{ClassId, State};
 
 use crate::bandwidth::BandwidthTable;
-use crate::choose::{Choice, Shortage, Want, choose};
+use crate::choose::{GpuSelection, Shortage, GpuRequest, choose};
 use crate::links::Mask;
-use crate::tables::Tables;
+use crate::tables::BandwidthCache;
 
 /// Most choices kept, about 100 bytes each. At the limit all are dropped: computing them again costs less than tracking
 /// their age.
-const CHOICES: usize = 65_536;
+const MAX_CACHED_SELECTIONS: usize = 65_536;
 
 /// The best GPUs of machines, for each question asked so far.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Choices {
-    shared: Tables,
+pub(crate) struct GpuSelectionCache {
+    shared: BandwidthCache,
     tables: BTreeMap<ClassId, Arc<BandwidthTable>>,
-    known: BTreeMap<(ClassId, Want), BTreeMap<Mask, Result<Choice, Shortage>>>,
+    known: BTreeMap<(ClassId, GpuRequest), BTreeMap<Mask, Result<GpuSelection, Shortage>>>,
     count: usize,
 }
 
-impl Choices {
-    pub fn with(shared: Tables) -> Self {
+impl GpuSelectionCache {
+    pub fn with(shared: BandwidthCache) -> Self {
         Self { shared, ..Self::default() }
     }
 
     /// Drops everything if a class of machines has changed since, and returns false.
-    pub fn keep_what_holds(&mut self, state: &State) -> bool {
+    pub fn revalidate(&mut self, state: &State) -> bool {
         let holds =
             |(class, table): (&ClassId, &Arc<BandwidthTable>)| state.classes.get(class) == Some(table.links().facts());
         let hold = self.tables.iter().all(holds);
@@ -40,15 +40,15 @@ impl Choices {
         hold
     }
 
-    pub fn choose(&mut self, state: &State, class: ClassId, usable: Mask, want: Want) -> &Result<Choice, Shortage> {
-        if self.count >= CHOICES {
+    pub fn choose(&mut self, state: &State, class: ClassId, usable: Mask, want: GpuRequest) -> &Result<GpuSelection, Shortage> {
+        if self.count >= MAX_CACHED_SELECTIONS {
             self.known.clear();
             self.count = 0;
         }
         let Self { shared, tables, known, count } = self;
         known.entry((class, want)).or_default().entry(usable).or_insert_with(|| {
             *count += 1;
-            let new = || shared.of(state.classes.get(&class).unwrap_or(&Class::default()));
+            let new = || shared.for_class(state.classes.get(&class).unwrap_or(&Class::default()));
             choose(tables.entry(class).or_insert_with(new), usable, want)
         })
     }

@@ -8,17 +8,17 @@ use crate::bandwidth::BandwidthTable;
 use crate::links::{Mask, bit, first, slots, with};
 
 /// Bandwidths are compared in whole GB/s: the model is no finer.
-const COMPARED_MBPS: u32 = 1_000;
+const RESOLUTION_MBPS: u32 = 1_000;
 
 /// Most sets that are compared one by one where each bandwidth must be computed. Above this, one set is grown greedily.
-const COMPARED_SETS: u64 = 128;
+const MAX_COMPARED_SETS: u64 = 128;
 
 /// Most free GPUs whose remaining pairs are matched exactly. Above this, the best pair is taken repeatedly.
-const MATCHED_GPUS: u32 = 8;
+const MAX_MATCHED_GPUS: u32 = 8;
 
 /// What a job asks of one machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Want {
+pub struct GpuRequest {
     /// GPUs, at least 1.
     pub gpus: u32,
     /// The job spans machines: nearness to NICs is the first tie-breaker.
@@ -28,7 +28,7 @@ pub struct Want {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Choice {
+pub struct GpuSelection {
     pub set: Mask,
     /// The same slots in the order of the ring, which is the order of the ranks.
     pub order: Vec<u8>,
@@ -49,7 +49,7 @@ pub enum Shortage {
 ///
 /// Exact on machines of up to 8 GPUs, behind one switch, and wherever few sets exist. On larger machines without a
 /// switch the set grows from the best pair.
-pub fn choose(table: &BandwidthTable, free: Mask, want: Want) -> Result<Choice, Shortage> {
+pub fn choose(table: &BandwidthTable, free: Mask, want: GpuRequest) -> Result<GpuSelection, Shortage> {
     let free = free & table.links().all();
     if free.count_ones() < want.gpus || want.gpus == 0 {
         return Err(Shortage::Gpus { free: free.count_ones() });
@@ -60,17 +60,17 @@ pub fn choose(table: &BandwidthTable, free: Mask, want: Want) -> Result<Choice, 
     let Some(&(set, mbps)) = best_of(table, free, want, &acceptable) else {
         return Err(Shortage::Bandwidth { best_mbps: mbps_of.iter().map(|(_, mbps)| *mbps).max().unwrap_or(0) });
     };
-    Ok(Choice { set, order: table.ring(set), mbps })
+    Ok(GpuSelection { set, order: table.ring(set), mbps })
 }
 
 /// The highest bandwidth of any `gpus` of the slots in MB/s; `None` if there are fewer slots.
 pub fn best_mbps(table: &BandwidthTable, slots: Mask, gpus: u32) -> Option<u32> {
-    choose(table, slots, Want { gpus, several_nodes: false, min_mbps: 0 }).ok().map(|choice| choice.mbps)
+    choose(table, slots, GpuRequest { gpus, several_nodes: false, min_mbps: 0 }).ok().map(|choice| choice.mbps)
 }
 
 /// The sets to compare, in PCI order.
-fn candidates(table: &BandwidthTable, free: Mask, want: Want) -> Vec<Mask> {
-    if table.is_cheap(free) || choose_count(free.count_ones(), want.gpus) <= COMPARED_SETS {
+fn candidates(table: &BandwidthTable, free: Mask, want: GpuRequest) -> Vec<Mask> {
+    if table.is_cheap(free) || choose_count(free.count_ones(), want.gpus) <= MAX_COMPARED_SETS {
         return subsets(free, want.gpus);
     }
     // A set inside one switched island is never worse than one that leaves it.
@@ -79,7 +79,7 @@ fn candidates(table: &BandwidthTable, free: Mask, want: Want) -> Vec<Mask> {
         .filter(|island| island.count_ones() >= want.gpus)
         .flat_map(|island| subsets(island, want.gpus))
         .collect();
-    if inside.is_empty() { vec![grown(table, free, want)] } else { inside }
+    if inside.is_empty() { vec![grow_greedily(table, free, want)] } else { inside }
 }
 
 /// The free GPUs of each switched island.
@@ -97,8 +97,8 @@ fn whole_islands(table: &BandwidthTable, free: Mask) -> Vec<Mask> {
     islands
 }
 
-/// The best candidate by `Near`, then by what it leaves to other jobs.
-fn best_of<'a>(table: &BandwidthTable, free: Mask, want: Want, sets: &'a [(Mask, u32)]) -> Option<&'a (Mask, u32)> {
+/// The best candidate by `LocalityScore`, then by what it leaves to other jobs.
+fn best_of<'a>(table: &BandwidthTable, free: Mask, want: GpuRequest, sets: &'a [(Mask, u32)]) -> Option<&'a (Mask, u32)> {
     let nearness = |set: &(Mask, u32)| near(table, want, *set);
     let nearest = sets.iter().map(nearness).min()?;
     let mut tied = sets.iter().filter(|set| nearness(set) == nearest);
@@ -110,19 +110,19 @@ fn best_of<'a>(table: &BandwidthTable, free: Mask, want: Want, sets: &'a [(Mask,
 }
 
 /// Less is better: bandwidth, distance to NICs for a job on several machines, NUMA domains, distances inside the set.
-type Near = (Reverse<u32>, u32, u32, u32);
+type LocalityScore = (Reverse<u32>, u32, u32, u32);
 
-fn near(table: &BandwidthTable, want: Want, (set, mbps): (Mask, u32)) -> Near {
+fn near(table: &BandwidthTable, want: GpuRequest, (set, mbps): (Mask, u32)) -> LocalityScore {
     let links = table.links();
     let nic = if want.several_nodes { links.nic_distance(set) } else { 0 };
-    (Reverse(mbps / COMPARED_MBPS), nic, links.domains(set), links.distance(set))
+    (Reverse(mbps / RESOLUTION_MBPS), nic, links.domains(set), links.distance(set))
 }
 
 /// Bandwidth left to other jobs, in GB/s summed over disjoint sets: pairs after a job of one or two GPUs, else sets of
 /// the job's own size.
 fn worth_left(table: &BandwidthTable, rest: Mask, gpus: u32) -> u64 {
     let of = gpus.max(2);
-    if of == 2 && rest.count_ones() <= MATCHED_GPUS {
+    if of == 2 && rest.count_ones() <= MAX_MATCHED_GPUS {
         return matching(table, rest);
     }
     let mut rest = rest;
@@ -130,7 +130,7 @@ fn worth_left(table: &BandwidthTable, rest: Mask, gpus: u32) -> u64 {
     while rest.count_ones() >= of && (of == 2 || table.is_cheap(rest)) {
         let sets = subsets(rest, of).into_iter().map(|set| (set, table.mbps(set)));
         let Some((set, mbps)) = sets.min_by_key(|(_, mbps)| Reverse(*mbps)) else { break };
-        worth += u64::from(mbps / COMPARED_MBPS);
+        worth += u64::from(mbps / RESOLUTION_MBPS);
         rest &= !set;
     }
     worth
@@ -143,14 +143,14 @@ fn matching(table: &BandwidthTable, rest: Mask) -> u64 {
     let alone = if rest.count_ones() % 2 == 1 { matching(table, others) } else { 0 };
     slots(others)
         .map(|other| {
-            let pair = u64::from(table.mbps(bit(lowest) | bit(other)) / COMPARED_MBPS);
+            let pair = u64::from(table.mbps(bit(lowest) | bit(other)) / RESOLUTION_MBPS);
             pair + matching(table, others & !bit(other))
         })
         .fold(alone, u64::max)
 }
 
 /// Grows a set from the best pair. Each step adds the GPU that keeps the most bandwidth and lies nearest.
-fn grown(table: &BandwidthTable, free: Mask, want: Want) -> Mask {
+fn grow_greedily(table: &BandwidthTable, free: Mask, want: GpuRequest) -> Mask {
     let nearest = |sets: Vec<Mask>| {
         let sets = sets.into_iter().map(|set| (set, table.mbps(set)));
         sets.min_by_key(|set| near(table, want, *set)).map_or(0, |(set, _)| set)

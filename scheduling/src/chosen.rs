@@ -11,44 +11,44 @@ use statemachine::selector::Selector;
 use statemachine::table::Table;
 
 /// Machines by the number of their group.
-pub(crate) type Grouped = BTreeMap<usize, Vec<NodeId>>;
+pub(crate) type NodesByGroup = BTreeMap<usize, Vec<NodeId>>;
 
 /// The machines that a job may use: those in a list, or all others.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Chosen {
+pub(crate) struct AllowedNodes {
     /// In the order of their ids.
     pub listed: Arc<Vec<NodeId>>,
     /// The job may use the machines that are not listed.
     pub are_out: bool,
     /// The listed machines by group. Valid until any machine moves.
-    pub grouped: Arc<Grouped>,
+    pub grouped: Arc<NodesByGroup>,
     /// How many machines the job may use.
     pub count: usize,
 }
 
-impl Chosen {
+impl AllowedNodes {
     pub fn allows(&self, id: NodeId) -> bool {
         self.listed.binary_search(&id).is_ok() != self.are_out
     }
 
     /// The machines, if these are the listed ones.
-    pub fn few(&self) -> Option<&[NodeId]> {
+    pub fn allow_list(&self) -> Option<&[NodeId]> {
         (!self.are_out).then_some(&**self.listed)
     }
 }
 
 /// What selectors ask of a machine beside its name: its labels, the accounts and things that it lacks, and its devices.
-type Marks = (BTreeMap<String, String>, BTreeSet<String>, Counts);
+type NodeAttributes = (BTreeMap<String, String>, BTreeSet<String>, Counts);
 
 /// All machines by what selectors ask of them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Marked {
-    by_marks: BTreeMap<Marks, BTreeSet<NodeId>>,
+pub(crate) struct AttributeIndex {
+    by_marks: BTreeMap<NodeAttributes, BTreeSet<NodeId>>,
     by_name: BTreeMap<String, NodeId>,
 }
 
-impl Marked {
-    pub fn of(nodes: &Table<NodeId, Versioned<Node>>) -> Self {
+impl AttributeIndex {
+    pub fn new(nodes: &Table<NodeId, Versioned<Node>>) -> Self {
         let mut marked = Self::default();
         nodes.iter().for_each(|(id, node)| marked.enter(*id, &node.value));
         marked
@@ -78,7 +78,7 @@ impl Marked {
     }
 
     /// The machines that the selector allows, or all others if these are fewer. Also tells which of both they are, as
-    /// `Chosen::are_out`.
+    /// `AllowedNodes::are_out`.
     pub fn choose(&self, nodes: &Table<NodeId, Versioned<Node>>, selector: &Selector) -> (Vec<NodeId>, bool) {
         let named = |names: &BTreeSet<String>| -> BTreeSet<NodeId> {
             names.iter().filter_map(|name| self.by_name.get(name).copied()).collect()
@@ -107,6 +107,6 @@ impl Marked {
     }
 }
 
-fn marks_of(node: &Node) -> Marks {
+fn marks_of(node: &Node) -> NodeAttributes {
     (node.labels.clone(), node.lacks.clone(), node.devices.counts())
 }

@@ -4,25 +4,25 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use statemachine::preemption::{Ground, Reach, Rights, mask_of};
+use statemachine::preemption::{Ground, Reach, PreemptionRights, mask_of};
 use statemachine::record::{Job, Lease};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, State, TaskKey, Token};
 
 use crate::cycle::Cycle;
-use crate::earliest::Start;
+use crate::earliest::FutureStart;
 use crate::holding::{ENDLESS_MS, lease_end_ms};
 use crate::precedence::without_fillers;
 use crate::preempt::{asks, types_of};
 
 impl<'a> Cycle<'a> {
     /// A start before `by_ms` for which running jobs end at that time, and these jobs.
-    pub(crate) fn start_by_clearing(
+    pub(crate) fn start_by_deferred_preemption(
         &mut self,
         (task, job): (TaskKey, &Job),
         shape: &Shape,
         by_ms: u64,
-    ) -> Option<(Start, Vec<Token>)> {
+    ) -> Option<(FutureStart, Vec<Token>)> {
         let state = self.machines.state;
         // An earlier start of its tenant may use up the guarantee.
         let is_own = |task: TaskKey| state.jobs.get(&task.job).is_some_and(|other| other.value.tenant == job.tenant);
@@ -42,11 +42,11 @@ impl<'a> Cycle<'a> {
         (task, job): (TaskKey, &Job),
         shape: &Shape,
         gpu_type: GpuTypeId,
-    ) -> Option<(Start, Vec<Token>)> {
+    ) -> Option<(FutureStart, Vec<Token>)> {
         let state = self.machines.state;
         let filled = without_fillers(state, (job, shape), gpu_type);
         let (from_ms, then) = filled.as_ref().map_or((0, state), |(within_ms, then)| (*within_ms, then));
-        let mut rights = Rights::new(then, task, &asks(shape, Some(gpu_type)), self.coming.by_tenant())?;
+        let mut rights = PreemptionRights::new(then, task, &asks(shape, Some(gpu_type)), self.coming.by_tenant())?;
         rights.set_reach(Reach::Borrowed);
         self.victims.iter().for_each(|token| rights.count(*token));
         let open = self.open.as_ref()?.leases();
@@ -97,7 +97,7 @@ fn lease(state: &State, token: Token) -> Option<&Lease> {
 }
 
 /// Counts the lease as a victim, if it may be ended. A turn is no ground to count on: it may have passed by then.
-fn take(rights: &mut Rights<'_>, token: Token) -> bool {
+fn take(rights: &mut PreemptionRights<'_>, token: Token) -> bool {
     let may_end = rights.against(token).is_ok_and(|ground| ground != Ground::Turn);
     if may_end {
         rights.count(token);

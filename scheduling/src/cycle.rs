@@ -7,22 +7,22 @@ use statemachine::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
-use crate::allowance::Allowances;
+use crate::allowance::QuotaHeadroom;
 use crate::cache::Cache;
-use crate::cuts::{Cuts, Shelf};
+use crate::cuts::{CycleLayouts, ShapeArena};
 use crate::exclusion::Narrowed;
 use crate::licenses::Licenses;
 use crate::line::Memory;
 use crate::machines::Machines;
-use crate::order::{Coming, Position, waiting_task};
-use crate::outcome::{PLACES_PER_COMMAND, Plan};
-use crate::owed::Owed;
-use crate::precedence::Firsts;
-use crate::preempt::Open;
-use crate::prospects::Prospects;
-use crate::quota::Planned;
-use crate::reason::{Away, Best, Needs, Reason};
-use crate::seats::Seats;
+use crate::order::{ArrayStarts, Position, waiting_task};
+use crate::outcome::{MAX_PLACEMENTS_PER_COMMAND, Plan};
+use crate::owed::GuaranteedDemand;
+use crate::precedence::GuaranteeHeadroom;
+use crate::preempt::PreemptibleLeases;
+use crate::prospects::GpuAvailability;
+use crate::quota::PlannedUsage;
+use crate::reason::{UnavailableNodes, ClosestNode, Requirements, Reason};
+use crate::seats::Candidates;
 
 /// What bounds a cycle, and where it begins.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,12 +44,12 @@ pub struct Limits {
 
 impl Limits {
     /// For the leader, which shows its reasons to no user.
-    pub fn of_leader() -> Self {
+    pub fn for_leader() -> Self {
         Self { in_brief: true, ..Self::default() }
     }
 
     /// Those of a cycle that ends behind the first tasks that don't start. Until there it plans as a whole cycle does.
-    pub fn of_front(&self, passed: usize) -> Self {
+    pub fn for_queue_front(&self, passed: usize) -> Self {
         Self { passed, after: None, memory: self.memory.clone(), ..*self }
     }
 }
@@ -58,7 +58,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             steps: 500_000,
-            places: PLACES_PER_COMMAND,
+            places: MAX_PLACEMENTS_PER_COMMAND,
             passed: usize::MAX,
             planned_starts: None,
             after: None,
@@ -70,37 +70,37 @@ impl Default for Limits {
 
 /// Tasks of a pool for which no start can be planned, until the planner stops trying: each may cost a look at every
 /// machine.
-const MORE_TRIES: u32 = 3;
+const MAX_FAILED_TRIES: u32 = 3;
 
 /// The same if some of them wait for jobs without a time limit: that says nothing of a job that asks for less.
-const MOST_TRIES: u32 = 8;
+const MAX_FAILED_TRIES_ENDLESS: u32 = 8;
 
 /// One cycle under way.
 pub(crate) struct Cycle<'a> {
     pub machines: Machines<'a>,
-    pub cuts: Cuts<'a>,
+    pub cuts: CycleLayouts<'a>,
     pub narrowed: Narrowed<'a>,
     pub cache: &'a mut Cache,
     /// By reservation, shape and bar.
-    pub seats: BTreeMap<(Inside, &'a Shape, u64), Seats<'a>>,
+    pub seats: BTreeMap<(ReservationScope, &'a Shape, u64), Candidates<'a>>,
     /// Shapes that had no room, with their bar. Resources only shrink within a cycle, and a higher bar leaves less: so
     /// a shape also fails at this bar and at higher ones.
-    pub failed: BTreeMap<Ask<'a>, (u64, Arc<Reason>)>,
+    pub failed: BTreeMap<PlacementKey<'a>, (u64, Arc<Reason>)>,
     /// What shapes lack whose tasks stand behind `firsts`. It is told, and decides nothing.
-    pub lacks: BTreeMap<Ask<'a>, Arc<Reason>>,
-    pub planned: Planned,
+    pub lacks: BTreeMap<PlacementKey<'a>, Arc<Reason>>,
+    pub planned: PlannedUsage,
     /// `planned` and what is kept from now on, for tasks that jobs make room for.
-    pub promised: Planned,
+    pub promised: PlannedUsage,
     /// What the planned starts need of the tenants' limits.
-    pub allowances: Allowances,
-    pub firsts: Firsts,
+    pub allowances: QuotaHeadroom,
+    pub firsts: GuaranteeHeadroom,
     /// Machines that idle for a job which this cycle has not come to yet.
     pub idling: Option<(JobId, VecDeque<NodeId>)>,
     /// Of the last cycle.
     pub memory: Arc<Memory>,
     pub licenses: Licenses,
-    pub pools: BTreeMap<Pool, Tries<'a>>,
-    pub prospects: Prospects,
+    pub pools: BTreeMap<Pool, PoolAttempts<'a>>,
+    pub prospects: GpuAvailability,
     /// Most planned starts of a pool.
     pub starts_per_pool: u32,
     /// The examined task gets a planned start whatever others of its pool have got: it had one before, and jobs without a
@@ -109,40 +109,40 @@ pub(crate) struct Cycle<'a> {
     /// By tenant and priority, whether jobs of a lower one wait there that have no time limit.
     pub above_endless: BTreeMap<(TenantId, i32), bool>,
     /// Found once a start is to be planned.
-    pub owed: Option<Owed<'a>>,
+    pub owed: Option<GuaranteedDemand<'a>>,
     /// Tasks that were to get a planned start and did not, with `Plan::promises` at that time.
     pub unkept: Vec<(TaskKey, usize)>,
     /// The reasons without numbers, if these are wanted.
-    pub brief: Option<Brief>,
+    pub brief: Option<BriefReasons>,
     /// The running jobs that may be ended, once they are needed.
-    pub open: Option<Open>,
+    pub open: Option<PreemptibleLeases>,
     pub victims: BTreeSet<Token>,
     /// `planned` and what preemptions free for tasks. The state's claims are not in it: they count by themselves until
     /// they are granted.
-    pub coming: Planned,
+    pub coming: PlannedUsage,
     /// The highest priority for which no preemption made room.
-    pub hopeless: BTreeMap<Asking<'a>, i32>,
+    pub hopeless: BTreeMap<PreemptionKey<'a>, i32>,
     /// Tasks of arrays that start, or for which room is made, beside those that have begun.
-    pub arrays: BTreeMap<JobId, Coming>,
+    pub arrays: BTreeMap<JobId, ArrayStarts>,
     pub steps: u64,
     pub plan: Plan,
 }
 
 /// The reservation that a task names, as in `Machines::inside`.
-pub(crate) type Inside = Option<usize>;
+pub(crate) type ReservationScope = Option<usize>;
 
 /// What the tasks of one shape ask for. The numbers stand in front because shapes lie apart in memory, and most differ
 /// in them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ask<'a> {
-    pub inside: Inside,
+pub(crate) struct PlacementKey<'a> {
+    pub inside: ReservationScope,
     pub counts: [u16; 4],
     pub mem_mib_per_rank: u64,
     pub shape: &'a Shape,
 }
 
-impl<'a> Ask<'a> {
-    pub(crate) fn new(inside: Inside, shape: &'a Shape) -> Self {
+impl<'a> PlacementKey<'a> {
+    pub(crate) fn new(inside: ReservationScope, shape: &'a Shape) -> Self {
         let counts = [shape.cores_per_rank, shape.gpus_per_rank, shape.ranks_per_node, shape.nodes];
         Self { inside, counts, mem_mib_per_rank: shape.mem_mib_per_rank, shape }
     }
@@ -150,14 +150,14 @@ impl<'a> Ask<'a> {
 
 /// Tasks for which the same preemptions make room: reservation, shape, time limit (if there are reservations), tenant,
 /// whether its class preempts, and the priority if it may take a turn.
-pub(crate) type Asking<'a> = (Inside, &'a Shape, Option<u64>, TenantId, bool, Option<i32>);
+pub(crate) type PreemptionKey<'a> = (ReservationScope, &'a Shape, Option<u64>, TenantId, bool, Option<i32>);
 
 /// Tasks that wait for the same machines: reservation, whether they need no GPUs, accepted types, the machines that the
 /// user selected, if any.
-pub(crate) type Pool = (Inside, bool, Vec<GpuTypeId>, Option<Selector>);
+pub(crate) type Pool = (ReservationScope, bool, Vec<GpuTypeId>, Option<Selector>);
 
 #[derive(Default)]
-pub(crate) struct Tries<'a> {
+pub(crate) struct PoolAttempts<'a> {
     pub made: u32,
     pub failed: u32,
     /// Those that failed because jobs without a time limit must end first.
@@ -168,16 +168,16 @@ pub(crate) struct Tries<'a> {
     pub owed: Option<TenantId>,
 }
 
-impl Tries<'_> {
+impl PoolAttempts<'_> {
     /// A start may be found for the shape, and none before it was passed over.
     pub(crate) fn may_succeed(&mut self, shape: &Shape) -> bool {
-        if self.failed < MORE_TRIES {
+        if self.failed < MAX_FAILED_TRIES {
             return true;
         }
         if self.is_over || self.endless.iter().any(|than| asks_no_less(shape, than)) {
             return false;
         }
-        self.is_over = self.endless.is_empty() || self.failed >= MOST_TRIES;
+        self.is_over = self.endless.is_empty() || self.failed >= MAX_FAILED_TRIES_ENDLESS;
         !self.is_over
     }
 }
@@ -201,37 +201,37 @@ impl<'a> Cycle<'a> {
     pub(crate) fn new(
         state: &'a State,
         cache: &'a mut Cache,
-        shelf: &'a Shelf,
+        shelf: &'a ShapeArena,
         limits: &Limits,
         unheard: &'a BTreeSet<NodeId>,
     ) -> Cycle<'a> {
         cache.begin(state, unheard);
         Cycle {
             machines: Machines::new(state, cache.held.clone(), unheard),
-            cuts: Cuts::on(shelf),
+            cuts: CycleLayouts::on(shelf),
             narrowed: Narrowed::new(),
             cache,
             seats: BTreeMap::new(),
             failed: BTreeMap::new(),
             lacks: BTreeMap::new(),
-            planned: Planned::default(),
-            promised: Planned::default(),
-            allowances: Allowances::default(),
-            firsts: Firsts::default(),
+            planned: PlannedUsage::default(),
+            promised: PlannedUsage::default(),
+            allowances: QuotaHeadroom::default(),
+            firsts: GuaranteeHeadroom::default(),
             idling: limits.memory.idling.clone().filter(|(job, _)| waiting_task(state, TaskKey::only(*job)).is_some()),
             memory: limits.memory.clone(),
             licenses: Licenses::default(),
             pools: BTreeMap::new(),
-            prospects: Prospects::default(),
+            prospects: GpuAvailability::default(),
             starts_per_pool: limits.planned_starts.unwrap_or(state.meta.settings.planning.reservations),
             is_sure: false,
             above_endless: BTreeMap::new(),
             owed: None,
             unkept: Vec::new(),
-            brief: limits.in_brief.then(Brief::new),
+            brief: limits.in_brief.then(BriefReasons::new),
             open: None,
             victims: BTreeSet::new(),
-            coming: Planned::default(),
+            coming: PlannedUsage::default(),
             hopeless: BTreeMap::new(),
             arrays: BTreeMap::new(),
             steps: 0,
@@ -240,20 +240,20 @@ impl<'a> Cycle<'a> {
     }
 
     /// What `arrays` has of this one.
-    pub(crate) fn coming_of(&self, array: JobId) -> Coming {
+    pub(crate) fn array_starts(&self, array: JobId) -> ArrayStarts {
         self.arrays.get(&array).copied().unwrap_or_default()
     }
 }
 
 /// Reasons without numbers.
-pub(crate) struct Brief {
+pub(crate) struct BriefReasons {
     pub busy: Arc<Reason>,
     pub kept: Arc<Reason>,
 }
 
-impl Brief {
+impl BriefReasons {
     fn new() -> Self {
-        let needs = Needs::default();
+        let needs = Requirements::default();
         let kept = Reason::Reserved {
             needs: needs.clone(),
             job: JobId::default(),
@@ -262,7 +262,7 @@ impl Brief {
             may_end: false,
             in_guarantee: false,
         };
-        let busy = Reason::GpusBusy { needs, ready: 0, best: Best::default(), unhealthy: 0, away: Away::default() };
+        let busy = Reason::GpusBusy { needs, ready: 0, best: ClosestNode::default(), unhealthy: 0, away: UnavailableNodes::default() };
         Self { busy: Arc::new(busy), kept: Arc::new(kept) }
     }
 }

@@ -6,11 +6,11 @@ use statemachine::record::Job;
 use statemachine::{NodeId, State, TaskKey};
 
 use crate::cache::Cache;
-use crate::outlook::{Known, Look, STEPS, Start};
-use crate::reason::{Reason, window_told};
+use crate::outlook::{ForecastContext, TaskForecast, DEFAULT_BUDGET, Start};
+use crate::reason::{Reason, describe_window};
 use crate::windows::{self, Window};
 
-pub(crate) struct Detour<'a> {
+pub(crate) struct ReservationDelay<'a> {
     /// The last reservation before the start, on the machines where the job would start without any.
     window: Window<'a>,
     now_ms: u64,
@@ -18,17 +18,17 @@ pub(crate) struct Detour<'a> {
     pub fits_ms: Option<u64>,
 }
 
-impl<'a> Detour<'a> {
+impl<'a> ReservationDelay<'a> {
     /// `None` if no reservation of others moves the start.
-    pub fn of(
+    pub fn find(
         state: &'a State,
         cache: &mut Cache,
-        known: Known<'_>,
+        known: ForecastContext<'_>,
         (task, job): (TaskKey, &Job),
-        look: &Look,
+        look: &TaskForecast,
     ) -> Option<Self> {
         let (own, start_ms) = (job.spec.reservation(), look.start.as_ref().map_or(u64::MAX, |start| start.start_ms));
-        let mut crossed: Vec<Window<'a>> = windows::of_state(state);
+        let mut crossed: Vec<Window<'a>> = windows::from_state(state);
         crossed.retain(|window| window.record.name != own && window.from_ms < start_ms);
         if look.placed.is_some() || crossed.is_empty() {
             return None;
@@ -37,7 +37,7 @@ impl<'a> Detour<'a> {
         for (id, _) in state.reservations.iter().filter(|(_, other)| other.name != own) {
             open.reservations.remove(id);
         }
-        let alone = Look::at(&open, cache, known, task, (STEPS, false));
+        let alone = TaskForecast::at(&open, cache, known, task, (DEFAULT_BUDGET, false));
         let alone_ms = match alone.start() {
             Start::Now => state.meta.clock_ms,
             Start::At(at_ms) => at_ms,
@@ -60,10 +60,10 @@ impl<'a> Detour<'a> {
     }
 }
 
-impl fmt::Display for Detour<'_> {
+impl fmt::Display for ReservationDelay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Window { record, from_ms, until_ms } = self.window;
         let in_ms = (from_ms.saturating_sub(self.now_ms), until_ms.saturating_sub(self.now_ms));
-        write!(f, "it steps over {}", window_told(&record.name, record.is_maintenance(), in_ms))
+        write!(f, "it steps over {}", describe_window(&record.name, record.is_maintenance(), in_ms))
     }
 }

@@ -15,15 +15,15 @@ use statemachine::{NodeId, State};
 
 /// A machine with room, in the order of best fit, then the oldest node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Seat {
-    pub offer: Offer,
+pub(crate) struct Candidate {
+    pub offer: FitScore,
     pub node: NodeId,
 }
 
 /// How well a machine fits: linked devices beside the GPUs, the fewest free such devices, the fewest free GPUs, the highest
 /// bandwidth in GB/s among those, the fewest free cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Offer {
+pub(crate) struct FitScore {
     pub splits_devices: bool,
     /// A large job on a machine on probation.
     pub is_risky: bool,
@@ -36,36 +36,36 @@ pub(crate) struct Offer {
 }
 
 /// The path of a machine without labels. It sorts before all others.
-pub(crate) const NOWHERE: Path<'static> = [""; Level::ALL.len()];
+pub(crate) const NO_DOMAIN: Path<'static> = [""; Level::ALL.len()];
 
-/// The domain that a gang of this shape must share with the machine: `NOWHERE` if it requires none, `None` if the
+/// The domain that a gang of this shape must share with the machine: `NO_DOMAIN` if it requires none, `None` if the
 /// machine has no such domain.
 pub(crate) fn domain_for<'a>(node: &'a Node, shape: &Shape) -> Option<Path<'a>> {
-    shape.required_level().map_or(Some(NOWHERE), |level| node.domain(level))
+    shape.required_level().map_or(Some(NO_DOMAIN), |level| node.domain(level))
 }
 
 /// Sort key for the machines of a gang: ranks that follow each other get machines of one domain.
-pub(crate) fn along(state: &State, id: NodeId) -> (Path<'_>, NodeId) {
-    (state.nodes.get(&id).map_or(NOWHERE, |node| node.value.path()), id)
+pub(crate) fn rank_order_key(state: &State, id: NodeId) -> (Path<'_>, NodeId) {
+    (state.nodes.get(&id).map_or(NO_DOMAIN, |node| node.value.path()), id)
 }
 
 /// The seats of one GPU type by domain, with the number in each domain.
 #[derive(Debug, Default)]
 pub(crate) struct Domains<'a> {
-    seats: BTreeMap<Path<'a>, BTreeSet<Seat>>,
+    seats: BTreeMap<Path<'a>, BTreeSet<Candidate>>,
     counts: BTreeMap<(Level, Path<'a>), usize>,
     /// By level and count: the first domain that is large enough fits best.
     sizes: BTreeSet<(Level, usize, Path<'a>)>,
 }
 
 impl<'a> Domains<'a> {
-    pub(crate) fn insert(&mut self, path: Path<'a>, seat: Seat) {
+    pub(crate) fn insert(&mut self, path: Path<'a>, seat: Candidate) {
         if self.seats.entry(path).or_default().insert(seat) {
             self.recount(path, |count| count + 1);
         }
     }
 
-    pub(crate) fn remove(&mut self, path: Path<'a>, seat: &Seat) {
+    pub(crate) fn remove(&mut self, path: Path<'a>, seat: &Candidate) {
         let Some(seats) = self.seats.get_mut(&path).filter(|seats| seats.contains(seat)) else { return };
         seats.remove(seat);
         if seats.is_empty() {
@@ -89,13 +89,13 @@ impl<'a> Domains<'a> {
     }
 
     /// Picks so many seats, as near to each other as possible or as the job prefers. Also tells how near: 0 = in a
-    /// domain of the best level, `APART` = in no common domain. `None` if there are too few seats.
-    pub(crate) fn pick(&self, needed: usize, wanted: Option<Topology>) -> Option<(usize, Vec<Seat>)> {
+    /// domain of the best level, `NO_COMMON_DOMAIN` = in no common domain. `None` if there are too few seats.
+    pub(crate) fn pick(&self, needed: usize, wanted: Option<Topology>) -> Option<(usize, Vec<Candidate>)> {
         // A switch outside all racks is in no rack.
         let required = wanted.filter(|topology| topology.required).map(|topology| topology.level as usize);
         let has_required = |path: &Path<'_>| required.is_none_or(|level| !path[level].is_empty());
         for (spread, level) in levels(wanted).enumerate() {
-            let large = self.sizes.range((level, needed, NOWHERE)..);
+            let large = self.sizes.range((level, needed, NO_DOMAIN)..);
             let mut large = large.take_while(|(at, ..)| *at == level);
             let Some((_, _, domain)) = large.find(|(.., path)| has_required(path)) else { continue };
             let inside = self.seats.range(*domain..).take_while(|(path, _)| down_to(**path, level) == *domain);
@@ -106,12 +106,12 @@ impl<'a> Domains<'a> {
             return None;
         }
         let all: Vec<Leaf<'_>> = self.seats.iter().map(|(path, seats)| (*path, seats)).collect();
-        (room_in(&all) >= needed).then(|| (APART, fill(&all, 0, needed)))
+        (room_in(&all) >= needed).then(|| (NO_COMMON_DOMAIN, fill(&all, 0, needed)))
     }
 }
 
 /// The seats share no domain, in the answer of `Domains::pick`.
-pub(crate) const APART: usize = Level::ALL.len();
+pub(crate) const NO_COMMON_DOMAIN: usize = Level::ALL.len();
 
 /// The levels at which the job accepts a domain, the best first.
 fn levels(wanted: Option<Topology>) -> impl Iterator<Item = Level> {
@@ -122,7 +122,7 @@ fn levels(wanted: Option<Topology>) -> impl Iterator<Item = Level> {
 }
 
 /// The seats of the machines with one path.
-type Leaf<'a> = (Path<'a>, &'a BTreeSet<Seat>);
+type Leaf<'a> = (Path<'a>, &'a BTreeSet<Candidate>);
 
 fn room_in(leaves: &[Leaf<'_>]) -> usize {
     leaves.iter().map(|(_, seats)| seats.len()).sum()
@@ -130,7 +130,7 @@ fn room_in(leaves: &[Leaf<'_>]) -> usize {
 
 /// Picks `needed` of the seats from as few domains as possible, at this level and below: the largest domains whole,
 /// then the one that fits the rest best. There must be as many seats.
-fn fill(leaves: &[Leaf<'_>], level: usize, needed: usize) -> Vec<Seat> {
+fn fill(leaves: &[Leaf<'_>], level: usize, needed: usize) -> Vec<Candidate> {
     if leaves.len() < 2 || level == Level::ALL.len() {
         return leaves.iter().flat_map(|(_, seats)| seats.iter().copied()).take(needed).collect();
     }

@@ -10,21 +10,21 @@ use statemachine::{JobId, State, TaskKey, TenantId};
 
 use crate::line::{Memory, has_fewer, is_under_way, standing};
 use crate::order::uses_less_now;
-use crate::outlook::{Look, is_wholly_before, may_meet};
+use crate::outlook::{TaskForecast, is_wholly_before, may_meet};
 use crate::owed::is_owed;
 use crate::reason::span;
 
 /// Tells which other jobs could use the machines that a job waits for. Those of another reservation could not: each has its
 /// machines for itself while it lasts.
-struct Rivals<'a> {
+struct CompetitorFilter<'a> {
     state: &'a State,
     spec: &'a JobSpec,
     /// By what the other job selects: it shares a machine with this one.
     known: BTreeMap<&'a Selector, bool>,
 }
 
-impl<'a> Rivals<'a> {
-    fn of(state: &'a State, spec: &'a JobSpec) -> Self {
+impl<'a> CompetitorFilter<'a> {
+    fn new(state: &'a State, spec: &'a JobSpec) -> Self {
         Self { state, spec, known: BTreeMap::new() }
     }
 
@@ -42,7 +42,7 @@ impl<'a> Rivals<'a> {
 }
 
 /// The tasks that go before one in the order, each with its job.
-pub(crate) struct Earlier<'a> {
+pub(crate) struct JobsAhead<'a> {
     /// Those that start now.
     starting: Vec<(JobId, &'a Job)>,
     waiting: Vec<(JobId, &'a Job)>,
@@ -50,9 +50,9 @@ pub(crate) struct Earlier<'a> {
     kept_for: Option<JobId>,
 }
 
-impl<'a> Earlier<'a> {
-    pub fn of(state: &'a State, (task, job): (TaskKey, &'a Job), look: &Look) -> Self {
-        let mut rivals = Rivals::of(state, &job.spec);
+impl<'a> JobsAhead<'a> {
+    pub fn new(state: &'a State, (task, job): (TaskKey, &'a Job), look: &TaskForecast) -> Self {
+        let mut rivals = CompetitorFilter::new(state, &job.spec);
         let mut found = |id: JobId| {
             let first = &state.jobs.get(&id)?.value;
             rivals.has(&first.spec).then_some((id, first))
@@ -69,7 +69,7 @@ impl<'a> Earlier<'a> {
     }
 
     /// The first job of another tenant that goes before this one here, and not by the other order.
-    pub fn only_here(&self, other: &Earlier<'_>, job: &Job) -> Option<(JobId, &'a Job)> {
+    pub fn only_here(&self, other: &JobsAhead<'_>, job: &Job) -> Option<(JobId, &'a Job)> {
         let there: BTreeSet<JobId> = other.all().map(|(id, _)| id).collect();
         self.all().find(|(id, first)| first.tenant != job.tenant && !there.contains(id))
     }
@@ -86,7 +86,7 @@ impl<'a> Earlier<'a> {
     }
 
     /// What the start takes for granted that was found for the task. `is_due`: machines are kept for it once its turn comes.
-    pub fn granted(&self, is_due: bool) -> String {
+    pub fn assumptions(&self, is_due: bool) -> String {
         let granted = "no machine goes, and no other job gets a place before it";
         match self.kept_for.filter(|_| is_due) {
             Some(first) => format!("{granted}: machines are kept for job {first}, not yet for it"),
@@ -151,7 +151,7 @@ impl<'a> Earlier<'a> {
             () if is_late || state.meta.settings.planning.order == OrderBy::Fifo => return None,
             () if memory.is_firm(id) => "GPUs have begun to idle for it, and machines stay kept for it",
             () if is_within(state, first) && !is_within(state, job) => "it is within a guarantee",
-            () if job.spec.limit_ms == 0 && memory.is_told(id) => {
+            () if job.spec.limit_ms == 0 && memory.has_known_start(id) => {
                 "its start is planned, and this job has no time limit"
             }
             () if is_under_way(job) => {

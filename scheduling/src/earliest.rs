@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use statemachine::command::PlacePart;
+use statemachine::command::PlacementPart;
 use statemachine::domain::Path;
 use statemachine::fit;
 use statemachine::record::{Alloc, Node};
@@ -12,44 +12,44 @@ use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId};
 
 use crate::cache::Cache;
-use crate::chosen::Chosen;
-use crate::domains::{Seat, along, domain_for};
-use crate::holding::{self, ENDLESS_MS, Holding, Kept};
+use crate::chosen::AllowedNodes;
+use crate::domains::{Candidate, rank_order_key, domain_for};
+use crate::holding::{self, ENDLESS_MS, Allocation, ReservedPart};
 use crate::machines::Machines;
-use crate::owed::Rivals;
-use crate::prospects::Prospects;
-use crate::seats::seats_on;
+use crate::owed::CompetingTenants;
+use crate::prospects::GpuAvailability;
+use crate::seats::candidates_on;
 
 /// A start to come.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Start {
+pub(crate) struct FutureStart {
     pub at_ms: u64,
     /// One part for each machine, in the order of the ranks.
-    pub parts: Vec<PlacePart>,
+    pub parts: Vec<PlacementPart>,
 }
 
 /// The shape, how long it holds its machines, and until when those of a gang must have room; `None` = for as long as it
 /// runs.
-type Asked<'a> = (&'a Shape, Option<u64>, Option<u64>);
+type StartQuery<'a> = (&'a Shape, Option<u64>, Option<u64>);
 
 /// Most reservations before which a gang is tried to fit: each may cost a look at every machine.
-const HORIZONS: usize = 4;
+const MAX_HORIZONS: usize = 4;
 
 /// What is found so far.
 #[derive(Default)]
-struct Soonest<'a> {
+struct StartSearch<'a> {
     /// By the domain, if the gang must be in one, and by the type of the GPUs.
-    comings: BTreeMap<(Path<'a>, Option<GpuTypeId>), Coming>,
+    comings: BTreeMap<(Path<'a>, Option<GpuTypeId>), EarliestNodes>,
     /// The earliest start among these.
     first_ms: Option<u64>,
     /// The tenants that go first, if there are any.
-    rivals: Option<&'a Rivals<'a>>,
+    rivals: Option<&'a CompetingTenants<'a>>,
     /// The same beside the machines that were entered for a gang, by domain.
-    beside: BTreeMap<Path<'a>, Rivals<'a>>,
+    beside: BTreeMap<Path<'a>, CompetingTenants<'a>>,
 }
 
-impl<'a> Soonest<'a> {
-    fn enter(&mut self, shape: &Shape, of: (Path<'a>, Option<GpuTypeId>), time: u64, seat: Seat) {
+impl<'a> StartSearch<'a> {
+    fn enter(&mut self, shape: &Shape, of: (Path<'a>, Option<GpuTypeId>), time: u64, seat: Candidate) {
         let needed = usize::from(shape.nodes);
         let coming = self.comings.entry(of).or_default();
         coming.enter(needed, time, seat);
@@ -63,7 +63,7 @@ impl<'a> Soonest<'a> {
         shape: &Shape,
         (domain, gpu_type): (Path<'a>, Option<GpuTypeId>),
         (node, now, then): (&Node, &Alloc, &Alloc),
-        ended: &[(u64, &Holding)],
+        ended: &[(u64, &Allocation)],
     ) -> bool {
         let (Some(rivals), Some(gpu_type)) = (self.rivals, gpu_type) else { return true };
         let slots = fit::healthy_gpus(node, &[gpu_type]);
@@ -86,13 +86,13 @@ impl<'a> Soonest<'a> {
 /// The machines that have room first, by time: as many as the gang needs, and all that are as early as the last of
 /// these.
 #[derive(Default)]
-struct Coming {
-    seats: BTreeMap<u64, BTreeSet<Seat>>,
+struct EarliestNodes {
+    seats: BTreeMap<u64, BTreeSet<Candidate>>,
     count: usize,
 }
 
-impl Coming {
-    fn enter(&mut self, needed: usize, time: u64, seat: Seat) {
+impl EarliestNodes {
+    fn enter(&mut self, needed: usize, time: u64, seat: Candidate) {
         self.count += usize::from(self.seats.entry(time).or_default().insert(seat));
         while let Some(last) = self.seats.last_entry()
             && self.count - last.get().len() >= needed
@@ -107,34 +107,34 @@ impl Coming {
     }
 
     /// The machines that have room last. Earlier ones are left to jobs that run longer than until then.
-    fn latest(&self, needed: usize) -> impl Iterator<Item = &Seat> {
+    fn latest(&self, needed: usize) -> impl Iterator<Item = &Candidate> {
         self.seats.values().rev().flatten().take(needed)
     }
 }
 
 /// Machines, each with the type of its GPUs.
-type Found = Vec<(NodeId, Option<GpuTypeId>)>;
+type SelectedNodes = Vec<(NodeId, Option<GpuTypeId>)>;
 
 /// The earliest start of a gang that holds its machines for `length_ms` (`None` = without end). `None` if machines are
 /// kept for other tasks without end, or if `rivals` never leave it enough. Adds the cost to `steps`.
 pub(crate) fn earliest(
     machines: &Machines<'_>,
-    (cache, prospects): (&mut Cache, &mut Prospects),
+    (cache, prospects): (&mut Cache, &mut GpuAvailability),
     (shape, length_ms): (&Shape, Option<u64>),
-    rivals: Option<&Rivals<'_>>,
+    rivals: Option<&CompetingTenants<'_>>,
     steps: &mut u64,
-) -> Option<Start> {
+) -> Option<FutureStart> {
     // A gang that ends before a reservation begins need not wait for the end of that.
     let gang_ms = length_ms.filter(|_| shape.nodes > 1);
-    for horizon_ms in machines.windows_ahead().take(gang_ms.map_or(0, |_| HORIZONS)) {
+    for horizon_ms in machines.windows_ahead().take(gang_ms.map_or(0, |_| MAX_HORIZONS)) {
         let asked = (shape, length_ms, Some(horizon_ms));
         let start = earliest_before(machines, (cache, prospects), asked, rivals, steps);
-        let ends = |start: &Start| start.at_ms.saturating_add(gang_ms.unwrap_or(u64::MAX)) <= horizon_ms;
+        let ends = |start: &FutureStart| start.at_ms.saturating_add(gang_ms.unwrap_or(u64::MAX)) <= horizon_ms;
         if let Some(start) = start.filter(ends) {
             return Some(start);
         }
     }
-    let is_known = |start: &Start| start.at_ms < ENDLESS_MS;
+    let is_known = |start: &FutureStart| start.at_ms < ENDLESS_MS;
     let start = earliest_before(machines, (cache, prospects), (shape, length_ms, Some(u64::MAX)), rivals, steps);
     if start.as_ref().is_some_and(is_known) || gang_ms.is_none() || !machines.keeps_more() {
         return start;
@@ -148,15 +148,15 @@ pub(crate) fn earliest(
 /// may run.
 fn earliest_before(
     machines: &Machines<'_>,
-    (cache, prospects): (&mut Cache, &mut Prospects),
-    asked: Asked<'_>,
-    rivals: Option<&Rivals<'_>>,
+    (cache, prospects): (&mut Cache, &mut GpuAvailability),
+    asked: StartQuery<'_>,
+    rivals: Option<&CompetingTenants<'_>>,
     steps: &mut u64,
-) -> Option<Start> {
+) -> Option<FutureStart> {
     let (shape, ..) = asked;
-    let mut soonest = Soonest { rivals, ..Soonest::default() };
+    let mut soonest = StartSearch { rivals, ..StartSearch::default() };
     let chosen = cache.fleet.chosen_by(shape);
-    for (time, id) in &*prospects.of(machines, shape, chosen.as_ref().and_then(Chosen::few), steps) {
+    for (time, id) in &*prospects.for_shape(machines, shape, chosen.as_ref().and_then(AllowedNodes::allow_list), steps) {
         if soonest.is_late(shape, *time) {
             break;
         }
@@ -168,7 +168,7 @@ fn earliest_before(
         }
     }
     let (at_ms, mut nodes) = pick(shape, &soonest)?;
-    nodes.sort_by_key(|(id, _)| along(machines.state, *id));
+    nodes.sort_by_key(|(id, _)| rank_order_key(machines.state, *id));
     let until_ms = room_until(asked, at_ms);
     let part = |(id, gpu_type): (NodeId, Option<GpuTypeId>)| {
         let (node, _) = machines.node(id)?;
@@ -188,14 +188,14 @@ fn earliest_before(
         }
         machines.part(&mut cache.choices, (id, node, &free), shape, gpu_type)
     };
-    let parts: Option<Vec<PlacePart>> = nodes.into_iter().map(part).collect();
-    parts.map(|parts| Start { at_ms, parts })
+    let parts: Option<Vec<PlacementPart>> = nodes.into_iter().map(part).collect();
+    parts.map(|parts| FutureStart { at_ms, parts })
 }
 
 /// Until when a machine must have room. The machines of a gang are free at different times, and it starts with the
 /// last: so each must stay free up to the horizon. Without one, and on a single machine, there must be room for as long as
 /// the job may run; it is checked again once the start is known.
-fn room_until((shape, length_ms, horizon_ms): Asked<'_>, at_ms: u64) -> u64 {
+fn room_until((shape, length_ms, horizon_ms): StartQuery<'_>, at_ms: u64) -> u64 {
     let length_ms = length_ms.filter(|_| shape.nodes == 1 || horizon_ms.is_none());
     length_ms.map_or(horizon_ms.unwrap_or(u64::MAX), |length| at_ms.saturating_add(length))
 }
@@ -204,9 +204,9 @@ fn room_until((shape, length_ms, horizon_ms): Asked<'_>, at_ms: u64) -> u64 {
 fn look_at<'a>(
     machines: &Machines<'_>,
     cache: &mut Cache,
-    asked: Asked<'_>,
+    asked: StartQuery<'_>,
     (id, domain): (NodeId, Path<'a>),
-    soonest: &mut Soonest<'a>,
+    soonest: &mut StartSearch<'a>,
     steps: &mut u64,
 ) {
     let (shape, ..) = asked;
@@ -215,7 +215,7 @@ fn look_at<'a>(
     let limit = machines.state.meta.settings.leases_per_node as usize;
     let mut holdings = machines.holdings(id);
     holdings.sort_by_key(|(end, _)| *end);
-    let kept: Vec<&Kept> = machines.kept_on(id).collect();
+    let kept: Vec<&ReservedPart> = machines.kept_on(id).collect();
     let ends = holdings.iter().map(|(end, _)| *end).chain(kept.iter().map(|kept| kept.until_ms));
     let mut times: Vec<u64> = ends.filter(|end| *end != u64::MAX).collect();
     times.push(machines.state.meta.clock_ms);
@@ -246,7 +246,7 @@ fn look_at<'a>(
             false => machines.free_during(id, time, room_until(asked, time), u64::MAX).map(Cow::Owned),
         };
         let Some(during) = during else { return };
-        for (gpu_type, seat) in seats_on(machines, cache, shape, (id, node, &during)) {
+        for (gpu_type, seat) in candidates_on(machines, cache, shape, (id, node, &during)) {
             let (of, machine) = ((domain, gpu_type), (node, alloc, &*during));
             if !found.contains(&gpu_type) && soonest.leaves_enough(shape, of, machine, &holdings[..ended]) {
                 found.insert(gpu_type);
@@ -266,7 +266,7 @@ fn types_on(node: &Node, shape: &Shape) -> Vec<Option<GpuTypeId>> {
 }
 
 /// The type and domain that have enough machines first, and these machines. Of equal types the most preferred.
-fn pick(shape: &Shape, soonest: &Soonest<'_>) -> Option<(u64, Found)> {
+fn pick(shape: &Shape, soonest: &StartSearch<'_>) -> Option<(u64, SelectedNodes)> {
     let needed = usize::from(shape.nodes);
     let preference = |gpu_type: &Option<GpuTypeId>| {
         gpu_type.and_then(|gpu_type| shape.gpu_types.iter().position(|wanted| *wanted == gpu_type))
@@ -279,7 +279,7 @@ fn pick(shape: &Shape, soonest: &Soonest<'_>) -> Option<(u64, Found)> {
         let inside = soonest.comings.iter().filter(|((of, _), _)| *of == domain);
         let timed = inside.flat_map(|((_, gpu_type), coming)| coming.seats.iter().map(move |at| (at, *gpu_type)));
         let all = timed.flat_map(|((time, seats), gpu_type)| seats.iter().map(move |seat| ((*time, *seat), gpu_type)));
-        let sorted: BTreeSet<((u64, Seat), Option<GpuTypeId>)> = all.collect();
+        let sorted: BTreeSet<((u64, Candidate), Option<GpuTypeId>)> = all.collect();
         let mut nodes = BTreeMap::new();
         for ((time, seat), gpu_type) in sorted {
             if nodes.len() < needed {
@@ -287,7 +287,7 @@ fn pick(shape: &Shape, soonest: &Soonest<'_>) -> Option<(u64, Found)> {
             }
         }
         let at_ms = nodes.values().map(|(time, _)| *time).max()?;
-        let nodes: Found = nodes.into_iter().map(|(id, (_, gpu_type))| (id, gpu_type)).collect();
+        let nodes: SelectedNodes = nodes.into_iter().map(|(id, (_, gpu_type))| (id, gpu_type)).collect();
         (nodes.len() == needed).then_some((at_ms, nodes))
     };
     match of_one_type.min_by_key(|(at_ms, preference, ..)| (*at_ms, *preference)) {

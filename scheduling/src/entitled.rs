@@ -1,6 +1,6 @@
 //! What its tenant's guarantee does for a job that waits. A job within a guarantee always gets one line, whatever it waits for:
-//! that it is within, why no job ends for it, and what an operator can do. What may end is asked of `Rights`, as the planner
-//! and `apply` do.
+//! that it is within, why no job ends for it, and what an operator can do. What may end is asked of `PreemptionRights`,
+//! as the planner and `apply` do.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -8,33 +8,33 @@ use std::collections::BTreeSet;
 use statemachine::account::Amounts;
 use statemachine::borrowed::Borrowed;
 use statemachine::fit;
-use statemachine::preemption::{Protection, Reach, Rights};
+use statemachine::preemption::{Protection, Reach, PreemptionRights};
 use statemachine::record::{Job, Node, NodeAdmin, Tenant};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use crate::holding;
 use crate::obstacles::id_of;
-use crate::outlook::Look;
+use crate::outlook::TaskForecast;
 use crate::owed::is_owed;
 use crate::reason::{Reason, span};
-use crate::reprieve::{Reprieve, without_safe_times};
+use crate::reprieve::{ProtectionExpiry, without_timed_protection};
 
 /// Most machines that are named.
-const NAMED: usize = 3;
+const MAX_LISTED_NODES: usize = 3;
 
 /// A job that the planner has left waiting.
-pub(crate) struct Waiting<'a> {
+pub(crate) struct PendingJob<'a> {
     pub state: &'a State,
     pub unheard: &'a BTreeSet<NodeId>,
     pub task: TaskKey,
     pub job: &'a Job,
     pub shape: &'a Shape,
-    pub look: &'a Look,
+    pub look: &'a TaskForecast,
 }
 
 /// What ending other jobs does on one machine.
-enum Clearing {
+enum PreemptionEffect {
     /// It has room, once the jobs have gone that are ending.
     Free,
     /// Jobs may end that leave room.
@@ -46,9 +46,9 @@ enum Clearing {
     SetAside,
 }
 
-impl<'a> Waiting<'a> {
+impl<'a> PendingJob<'a> {
     /// The line; `None` if the job has no guarantee, or starts, or room is being made.
-    pub fn told(&self, reason: &Reason, reprieve: Option<&Reprieve>) -> Option<String> {
+    pub fn guarantee_note(&self, reason: &Reason, reprieve: Option<&ProtectionExpiry>) -> Option<String> {
         if self.look.placed.is_some() || matches!(reason, Reason::Preempting { .. }) {
             return None;
         }
@@ -108,7 +108,7 @@ impl<'a> Waiting<'a> {
     }
 
     /// Why a job within its guarantee waits.
-    fn obstacle(&self, reason: &Reason, reprieve: Option<&Reprieve>) -> String {
+    fn obstacle(&self, reason: &Reason, reprieve: Option<&ProtectionExpiry>) -> String {
         let state = self.state;
         if let Some(reprieve) = reprieve {
             return format!(
@@ -143,8 +143,8 @@ impl<'a> Waiting<'a> {
     fn by_machines(&self, reach: Reach) -> String {
         let machines = self.machines(reach);
         let needed = usize::from(self.shape.nodes);
-        let free = machines.iter().filter(|(_, clearing)| matches!(clearing, Clearing::Free)).count();
-        let cleared = free + machines.iter().filter(|(_, clearing)| matches!(clearing, Clearing::Possible)).count();
+        let free = machines.iter().filter(|(_, clearing)| matches!(clearing, PreemptionEffect::Free)).count();
+        let cleared = free + machines.iter().filter(|(_, clearing)| matches!(clearing, PreemptionEffect::Possible)).count();
         if cleared >= needed {
             return match self.shape.required_level() {
                 Some(level) => format!("no {} has enough machines that can be cleared for it", level.name()),
@@ -156,13 +156,13 @@ impl<'a> Waiting<'a> {
         }
         let borrowed = Borrowed::without(self.state, &BTreeSet::new());
         let closed = || machines.iter().filter_map(|(node, clearing)| self.closed(node, clearing, &borrowed));
-        let mut told: Vec<String> = closed().take(NAMED).collect();
-        match (machines.len() - cleared).saturating_sub(NAMED) {
+        let mut told: Vec<String> = closed().take(MAX_LISTED_NODES).collect();
+        match (machines.len() - cleared).saturating_sub(MAX_LISTED_NODES) {
             _ if told.is_empty() => told.push("too few in service have the GPUs of its guarantee".to_owned()),
             0 => {}
             more => told.push(format!("{more} more can't be cleared either")),
         }
-        let stays = machines.iter().any(|(_, clearing)| matches!(clearing, Clearing::Stays(..)));
+        let stays = machines.iter().any(|(_, clearing)| matches!(clearing, PreemptionEffect::Stays(..)));
         told.extend(stays.then(|| "an operator can send such a job back to the queue: ares requeue".to_owned()));
         match cleared {
             0 => format!("no machine can be cleared for it: {}", told.join("; ")),
@@ -171,13 +171,13 @@ impl<'a> Waiting<'a> {
     }
 
     /// Why this machine can't be cleared; `None` if it can.
-    fn closed(&self, node: &Node, clearing: &Clearing, borrowed: &Borrowed) -> Option<String> {
+    fn closed(&self, node: &Node, clearing: &PreemptionEffect, borrowed: &Borrowed) -> Option<String> {
         let (state, name) = (self.state, &node.name);
         let (token, protection) = match clearing {
-            Clearing::Free | Clearing::Possible => return None,
-            Clearing::Taken(job) => return Some(format!("{name} goes to job {job} first")),
-            Clearing::SetAside => return Some(format!("a reservation keeps it from {name}")),
-            Clearing::Stays(token, protection) => (*token, *protection),
+            PreemptionEffect::Free | PreemptionEffect::Possible => return None,
+            PreemptionEffect::Taken(job) => return Some(format!("{name} goes to job {job} first")),
+            PreemptionEffect::SetAside => return Some(format!("a reservation keeps it from {name}")),
+            PreemptionEffect::Stays(token, protection) => (*token, *protection),
         };
         let id = state.leases.get(&token)?.value.task.job;
         let tenant = &state.tenants.get(&state.jobs.get(&id)?.value.tenant)?.name;
@@ -198,18 +198,18 @@ impl<'a> Waiting<'a> {
     }
 
     /// The machines in service that could run the job on what is guaranteed.
-    fn machines(&self, reach: Reach) -> Vec<(&'a Node, Clearing)> {
-        let (state, open) = (self.state, without_safe_times(self.state));
+    fn machines(&self, reach: Reach) -> Vec<(&'a Node, PreemptionEffect)> {
+        let (state, open) = (self.state, without_timed_protection(self.state));
         let victims: Vec<Token> = self.look.preempts.iter().flat_map(|made| &made.victims).copied().collect();
         let of_type = |(_, gpu_type, _): (&Tenant, GpuTypeId, u32)| {
             let asks = Amounts { gpus: [(gpu_type, self.shape.gpus())].into(), ..Amounts::default() };
-            let mut rights = Rights::new(&open, self.task, &asks, &self.look.coming)?;
+            let mut rights = PreemptionRights::new(&open, self.task, &asks, &self.look.coming)?;
             rights.set_reach(reach);
             victims.iter().for_each(|token| rights.count(*token));
             Some((gpu_type, rights))
         };
         let within = self.guarantees().filter(|guarantee| self.is_within(*guarantee));
-        let rights: Vec<(GpuTypeId, Rights<'_>)> = within.filter_map(of_type).collect();
+        let rights: Vec<(GpuTypeId, PreemptionRights<'_>)> = within.filter_map(of_type).collect();
         let clearing = |(id, node): (NodeId, &'a Node)| {
             let is_usable = node.admin == NodeAdmin::Ready && !self.unheard.contains(&id) && self.shape.allows(node);
             let has = |of: GpuTypeId| fit::healthy_gpus(node, &[of]).count_ones() >= self.shape.gpus_per_node();
@@ -220,7 +220,7 @@ impl<'a> Waiting<'a> {
     }
 
     /// `None` if the machine is too small. `rights` leaves out what is safe for a time; `victims` end for other tasks.
-    fn clearing(&self, (id, node): (NodeId, &Node), rights: &Rights<'_>, victims: &[Token]) -> Option<Clearing> {
+    fn clearing(&self, (id, node): (NodeId, &Node), rights: &PreemptionRights<'_>, victims: &[Token]) -> Option<PreemptionEffect> {
         let state = self.state;
         let placed = self.look.before.iter().map(|place| (place.task, &place.parts));
         let firsts = placed.chain(self.look.preempts.iter().map(|made| (made.task, &made.parts)));
@@ -236,25 +236,25 @@ impl<'a> Waiting<'a> {
         if !fits(here) {
             let mut claims = state.claims.iter().filter(|(_, claim)| claim.parts.iter().any(|part| part.node == id));
             let first = firsts.first().map(|(job, _)| *job).or_else(|| claims.next().map(|(task, _)| task.job));
-            return first.map(Clearing::Taken);
+            return first.map(PreemptionEffect::Taken);
         }
         if state.may_use(&self.job.spec, id).is_err() {
-            return Some(Clearing::SetAside);
+            return Some(PreemptionEffect::SetAside);
         }
         let (mut leaving, mut others): (Vec<Token>, Vec<Token>) =
             here.iter().partition(|token| victims.contains(token));
         if fits(&leaving) {
-            return Some(Clearing::Free);
+            return Some(PreemptionEffect::Free);
         }
         // The youngest first: those are the ones that borrow.
         others.sort_unstable_by_key(|token| Reverse(*token));
         let mut stay: Vec<(Token, Protection)> = Vec::new();
         // Asked before the copy is made, so that the copy knows which leases borrow.
         let alone: Vec<_> = others.iter().map(|token| rights.against(*token)).collect();
-        let mut together: Option<Rights<'_>> = None;
+        let mut together: Option<PreemptionRights<'_>> = None;
         for (token, alone) in others.into_iter().zip(alone) {
             let right = alone.and_then(|_| together.get_or_insert_with(|| rights.clone()).against(token));
-            match right.and_then(|_| state.may_make_room(&state.leases.get(&token).ok_or(Protection::Gone)?.value)) {
+            match right.and_then(|_| state.may_be_preempted(&state.leases.get(&token).ok_or(Protection::Gone)?.value)) {
                 Ok(()) => {
                     together.iter_mut().for_each(|rights| rights.count(token));
                     leaving.push(token);
@@ -263,7 +263,7 @@ impl<'a> Waiting<'a> {
             }
         }
         if fits(&leaving) {
-            return Some(Clearing::Possible);
+            return Some(PreemptionEffect::Possible);
         }
         // The first that is needed even if all behind it end. One that is safe for a time is named only if no other must end.
         stay.sort_by_key(|(_, protection)| matches!(protection, Protection::LeastRun { .. }));
@@ -272,6 +272,6 @@ impl<'a> Waiting<'a> {
             gone.retain(|other| other != token);
             !fits(&gone)
         });
-        needed.map(|(token, protection)| Clearing::Stays(token, protection))
+        needed.map(|(token, protection)| PreemptionEffect::Stays(token, protection))
     }
 }

@@ -9,12 +9,12 @@ use statemachine::spec::Shape;
 use statemachine::{JobId, NodeId, TenantId};
 
 use crate::bottleneck::bottleneck;
-use crate::cycle::{Cycle, Inside};
-use crate::quota::Planned;
+use crate::cycle::{Cycle, ReservationScope};
+use crate::quota::PlannedUsage;
 use crate::reason::Reason;
 
 /// The shapes that a cycle has narrowed, by all that they depend on.
-pub(crate) type Narrowed<'a> = BTreeMap<(Inside, TenantId, u64, &'a [Shape], Exclusions), &'a [Shape]>;
+pub(crate) type Narrowed<'a> = BTreeMap<(ReservationScope, TenantId, u64, &'a [Shape], Exclusions), &'a [Shape]>;
 
 impl<'a> Cycle<'a> {
     /// The shapes that are tried for a job, the largest first.
@@ -26,7 +26,7 @@ impl<'a> Cycle<'a> {
         if exclusions.is_empty() {
             return sizes;
         }
-        self.machines.look_for(&job.spec);
+        self.machines.set_job(&job.spec);
         let end_ms = match job.spec.limit_ms {
             0 => u64::MAX,
             limit_ms => state.meta.clock_ms.saturating_add(limit_ms).saturating_add(job.spec.kill_grace_ms),
@@ -58,10 +58,10 @@ impl<'a> Cycle<'a> {
         smallest.machines.get_or_insert_default().without.extend(reserved);
         let smallest = &smallest;
         let reason = bottleneck(&self.machines, self.cache, smallest);
-        self.steps += self.cache.fleet.looks(smallest);
-        let quota = || Planned::default().hit_on_all_machines(state, tenant, smallest);
+        self.steps += self.cache.fleet.scan_cost(smallest);
+        let quota = || PlannedUsage::default().hit_on_all_machines(state, tenant, smallest);
         let could_run =
-            (reason == Reason::Soon || reason.ends_with_time()) && quota().is_none_or(|hit| !hit.is_hopeless());
+            (reason == Reason::Soon || reason.ends_with_time()) && quota().is_none_or(|hit| !hit.is_infeasible());
         could_run.then(|| self.cuts.store(sizes.into()))
     }
 }

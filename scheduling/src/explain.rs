@@ -11,14 +11,14 @@ use statemachine::{NodeId, State, TaskKey, TenantId};
 
 use crate::bottleneck::bottleneck;
 use crate::cache::Cache;
-use crate::cuts::uncut;
+use crate::cuts::with_nearest_layouts;
 use crate::licenses::lack_now;
 use crate::machines::Machines;
 use crate::order::waiting_task;
-use crate::outlook::{Outlook, Start};
-use crate::quota::{Planned, never_with_any_type};
+use crate::outlook::{Forecast, Start};
+use crate::quota::{PlannedUsage, never_with_any_type};
 use crate::reason::Reason;
-use crate::selection::needs_of;
+use crate::selection::requirements_of;
 use crate::windows;
 
 /// Why a task waits, from any replica's state; `None` if it does not wait.
@@ -26,7 +26,7 @@ use crate::windows;
 /// Plans a whole cycle. For many tasks use one `Explainer`.
 pub fn reason_for(state: &State, task: TaskKey, unheard: &BTreeSet<NodeId>) -> Option<Reason> {
     let mut cache = Cache::default();
-    let outlook = Arc::new(Outlook::new(state, &mut cache, unheard, 0));
+    let outlook = Arc::new(Forecast::new(state, &mut cache, unheard, 0));
     let reason = Explainer::new(state, &mut cache, unheard).with(outlook).reason_for(task)?;
     Some(Reason::clone(&reason))
 }
@@ -43,7 +43,7 @@ pub(crate) fn reason_with(
 
 /// A clone of what `hopeless` reads. Entries that submit or start jobs change next to nothing of it, so they need not copy
 /// what they change, as they do after a clone of all.
-pub fn facts_of(state: &State) -> State {
+pub fn feasibility_snapshot(state: &State) -> State {
     let Index { node_by_name, reservation_by_name, lacks, .. } = &state.index;
     let (node_by_name, reservation_by_name) = (node_by_name.clone(), reservation_by_name.clone());
     State {
@@ -60,19 +60,19 @@ pub fn facts_of(state: &State) -> State {
 
 /// Why the job can't run on the machines that there are, were all of them idle and in service; `None` if it can, and
 /// while there is no machine at all.
-pub fn hopeless(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
+pub fn infeasibility(state: &State, cache: &mut Cache, job: &Job) -> Option<Reason> {
     if job.spec.reservation().is_empty() && !state.reservations.is_empty() {
         // Reservations end.
-        return hopeless(&State { reservations: Default::default(), ..facts_of(state) }, cache, job);
+        return infeasibility(&State { reservations: Default::default(), ..feasibility_snapshot(state) }, cache, job);
     }
-    let (unheard, shape) = (BTreeSet::new(), state.cut_of(&job.spec));
+    let (unheard, shape) = (BTreeSet::new(), state.smallest_layout(&job.spec));
     cache.begin(state, &unheard);
-    let of_tenant = Planned::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_hopeless);
-    let of_license = || lack_now(state, &job.spec).filter(Reason::is_hopeless);
+    let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, &shape).filter(Reason::is_infeasible);
+    let of_license = || lack_now(state, &job.spec).filter(Reason::is_infeasible);
     of_tenant.or_else(|| never_with_any_type(state, job.tenant, &shape)).or_else(of_license).or_else(|| {
         let mut machines = Machines::new(state, cache.held.clone(), &unheard);
-        machines.look_for(&job.spec);
-        Some(uncut(state, &job.spec, &bottleneck(&machines, cache, &shape))).filter(Reason::is_hopeless)
+        machines.set_job(&job.spec);
+        Some(with_nearest_layouts(state, &job.spec, &bottleneck(&machines, cache, &shape))).filter(Reason::is_infeasible)
     })
 }
 
@@ -84,7 +84,7 @@ pub struct Explainer<'a> {
     /// The limit of a tenant that holds such jobs back on each machine.
     limits: BTreeMap<(TenantId, &'a Shape), Option<Arc<Reason>>>,
     /// The outlook of a whole cycle, which knows the planner's own reasons.
-    outlook: Option<Arc<Outlook>>,
+    outlook: Option<Arc<Forecast>>,
 }
 
 impl<'a> Explainer<'a> {
@@ -101,7 +101,7 @@ impl<'a> Explainer<'a> {
     }
 
     /// Adds the outlook of this state, or of a slightly older one.
-    pub fn with(self, outlook: Arc<Outlook>) -> Self {
+    pub fn with(self, outlook: Arc<Forecast>) -> Self {
         Self { outlook: Some(outlook), ..self }
     }
 
@@ -131,7 +131,7 @@ impl<'a> Explainer<'a> {
         if let Some(reason) = windows::not_yet(state, spec) {
             // The outlook knows if the machines of its reservation could never run it.
             let known = self.outlook.as_ref().and_then(|outlook| outlook.reason(key));
-            let never = known.filter(|known| known.is_hopeless()).cloned();
+            let never = known.filter(|known| known.is_infeasible()).cloned();
             return Some(never.unwrap_or_else(|| Arc::new(reason)));
         }
         let shape = &spec.shape;
@@ -140,10 +140,10 @@ impl<'a> Explainer<'a> {
             let victims = u32::try_from(left).unwrap_or(u32::MAX);
             let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
             let shape = spec.shape_of(claim.parts.len(), gpus).unwrap_or(Cow::Borrowed(shape));
-            let needs = needs_of(state, &shape, self.cache.fleet.allowed(&shape));
+            let needs = requirements_of(state, &shape, self.cache.fleet.allowed(&shape));
             return Some(Arc::new(Reason::Preempting { needs, victims }));
         }
-        let of_tenant = Planned::default().hit_by_shape(state, job.tenant, shape);
+        let of_tenant = PlannedUsage::default().hit_by_shape(state, job.tenant, shape);
         if let Some(reason) = of_tenant.or_else(|| never_with_any_type(state, job.tenant, shape)) {
             return Some(Arc::new(reason));
         }
@@ -156,11 +156,11 @@ impl<'a> Explainer<'a> {
             return Some(known.unwrap_or(Arc::new(Reason::Soon)));
         }
         let explained = || {
-            let reason = bottleneck(&self.machines, self.cache, &state.cut_of(spec));
-            Arc::new(uncut(state, spec, &reason))
+            let reason = bottleneck(&self.machines, self.cache, &state.smallest_layout(spec));
+            Arc::new(with_nearest_layouts(state, spec, &reason))
         };
         let reason = self.by_shape.entry(shape).or_insert_with(explained).clone();
-        let hit = || Planned::default().hit_on_all_machines(state, job.tenant, &state.cut_of(spec)).map(Arc::new);
+        let hit = || PlannedUsage::default().hit_on_all_machines(state, job.tenant, &state.smallest_layout(spec)).map(Arc::new);
         if reason.ends_with_time()
             && let Some(limit) = self.limits.entry((job.tenant, shape)).or_insert_with(hit)
         {
@@ -193,7 +193,7 @@ fn of_array(state: &State, job: &Job) -> Option<Reason> {
         return Some(Reason::Dependency { first: (AfterKind::Corr, first), parents });
     }
     let full = progress.left(array) > 0 && progress.room(array, &state.meta.settings) == 0;
-    let limit = array.most_open(&state.meta.settings);
+    let limit = array.max_open(&state.meta.settings);
     full.then_some(Reason::ArrayLimit { open: progress.open, limit })
 }
 
@@ -221,7 +221,7 @@ fn elsewhere(job: &Job) -> Reason {
 pub fn held(state: &State, job: &Job) -> Reason {
     let holds = job.holds;
     if holds.restore && !holds.user && state.awaited_nodes().next().is_some() {
-        let nodes = statemachine::people::few(state.awaited_nodes().map(|node| state.node_name(node)));
+        let nodes = statemachine::people::abbreviate_names(state.awaited_nodes().map(|node| state.node_name(node)));
         return Reason::Reconciling { nodes };
     }
     if holds.user || holds.launch || holds.orphan || holds.restore || holds.partners {

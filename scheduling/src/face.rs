@@ -1,6 +1,6 @@
 //! What a request sees of a machine. Machines with equal faces are alike to it.
 
-use statemachine::fit::{MAX_GPUS, Total, cores_of};
+use statemachine::fit::{MAX_GPUS, NodeCapacity, cores_of};
 use statemachine::record::{Alloc, Counts, GpuHealth, Node};
 use statemachine::spec::Shape;
 use statemachine::{ClassId, GpuTypeId, NodeId, State};
@@ -8,10 +8,10 @@ use statemachine::{ClassId, GpuTypeId, NodeId, State};
 use crate::links::Mask;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Face {
-    pub total: Total,
+pub(crate) struct NodeSignature {
+    pub total: NodeCapacity,
     pub class: ClassId,
-    pub service: Service,
+    pub service: ServiceState,
     /// The machine holds as many leases as it may.
     pub is_full: bool,
     /// It has returned from a fault recently.
@@ -19,16 +19,16 @@ pub(crate) struct Face {
     pub cores_free: u32,
     pub mem_free_mib: u64,
     /// By GPU type, in the order of the slots.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<GpusOfType>,
     /// Other devices that are free, by type.
     pub devices_free: Counts,
     /// The most of these that are linked with each other, for the types whose links are declared.
     pub linked_free: Counts,
-    pub alone: Option<Alone>,
+    pub alone: Option<UniqueTag>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Service {
+pub(crate) enum ServiceState {
     In,
     Out,
     /// In service, but silent for too long.
@@ -37,7 +37,7 @@ pub(crate) enum Service {
 
 /// A machine's GPUs of one type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Kind {
+pub(crate) struct GpusOfType {
     pub gpu_type: GpuTypeId,
     /// GPUs that are present, healthy or not.
     pub present: Mask,
@@ -51,32 +51,32 @@ pub(crate) struct Kind {
 
 /// Tells a machine where something is kept from all others. The counts change with each change of the plan there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Alone {
+pub(crate) struct UniqueTag {
     pub node: NodeId,
     pub parts: usize,
     pub kept: usize,
 }
 
-impl Kind {
+impl GpusOfType {
     /// Healthy GPUs, free or not.
     pub fn healthy(&self) -> u32 {
         self.present.count_ones() - self.unhealthy
     }
 }
 
-impl Face {
-    pub fn of(
+impl NodeSignature {
+    pub fn new(
         state: &State,
         node: &Node,
         alloc: &Alloc,
-        service: Service,
+        service: ServiceState,
         is_full: bool,
-        alone: Option<Alone>,
+        alone: Option<UniqueTag>,
     ) -> Self {
-        let mut kinds: Vec<Kind> = Vec::new();
+        let mut kinds: Vec<GpusOfType> = Vec::new();
         for (slot, gpu) in node.gpus.iter().take(MAX_GPUS).enumerate() {
             let at = kinds.iter().position(|kind| kind.gpu_type == gpu.gpu_type).unwrap_or_else(|| {
-                kinds.push(Kind { gpu_type: gpu.gpu_type, present: 0, usable: 0, sick: 0, unhealthy: 0 });
+                kinds.push(GpusOfType { gpu_type: gpu.gpu_type, present: 0, usable: 0, sick: 0, unhealthy: 0 });
                 kinds.len() - 1
             });
             let (kind, bit) = (&mut kinds[at], 1 << slot);
@@ -89,7 +89,7 @@ impl Face {
             }
         }
         Self {
-            total: Total::of(node),
+            total: NodeCapacity::from_node(node),
             class: node.class,
             service,
             is_full,
@@ -104,19 +104,19 @@ impl Face {
     }
 
     /// The face of a machine in service with this much free.
-    pub fn of_free(state: &State, node: &Node, alloc: &Alloc) -> Self {
-        Self::of(state, node, alloc, Service::In, false, None)
+    pub fn with_free(state: &State, node: &Node, alloc: &Alloc) -> Self {
+        Self::new(state, node, alloc, ServiceState::In, false, None)
     }
 
     /// In service, with no job and no sick GPU.
     pub fn is_idle(&self) -> bool {
-        let has_all = |kind: &Kind| kind.usable == kind.present;
-        self.service == Service::In && self.cores_free == self.total.cores && self.kinds.iter().all(has_all)
+        let has_all = |kind: &GpusOfType| kind.usable == kind.present;
+        self.service == ServiceState::In && self.cores_free == self.total.cores && self.kinds.iter().all(has_all)
     }
 
     /// In service, and may take one more lease.
     pub fn has_room(&self) -> bool {
-        self.service == Service::In && !self.is_full
+        self.service == ServiceState::In && !self.is_full
     }
 
     /// The first device of which the shape needs more than are free, and how many are.
@@ -132,7 +132,7 @@ impl Face {
         asked.any(|(of, needs)| self.linked_free.get(of).is_some_and(|most| most < needs))
     }
 
-    pub fn kind(&self, gpu_type: GpuTypeId) -> Option<&Kind> {
+    pub fn kind(&self, gpu_type: GpuTypeId) -> Option<&GpusOfType> {
         self.kinds.iter().find(|kind| kind.gpu_type == gpu_type)
     }
 }

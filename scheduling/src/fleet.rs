@@ -9,27 +9,27 @@ use std::sync::Arc;
 
 use statemachine::account::Amounts;
 use statemachine::domain::Level;
-use statemachine::fit::Total;
+use statemachine::fit::NodeCapacity;
 use statemachine::record::{Alloc, Node, NodeAdmin, Versioned};
 use statemachine::selector::Selector;
 use statemachine::spec::Shape;
 use statemachine::table::Table;
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey};
 
-use crate::chosen::{Chosen, Grouped, Marked};
-use crate::face::{Alone, Face, Service};
+use crate::chosen::{AllowedNodes, NodesByGroup, AttributeIndex};
+use crate::face::{UniqueTag, NodeSignature, ServiceState};
 use crate::machines::Machines;
 use crate::racks::Racks;
 
 /// Most selectors whose machines are cached; at the limit all are dropped.
-const SELECTORS: usize = 1_024;
+const MAX_CACHED_SELECTORS: usize = 1_024;
 /// Most moves between groups that are remembered.
-const ENTERED: usize = 1_024;
+const MAX_TRACKED_MOVES: usize = 1_024;
 
 /// Machines with one face. While a plan is made there may be none.
 #[derive(Clone, Debug)]
 pub(crate) struct Group {
-    pub face: Arc<Face>,
+    pub face: Arc<NodeSignature>,
     pub nodes: BTreeSet<NodeId>,
     /// The same machines by rack.
     by_rack: BTreeMap<Option<usize>, BTreeSet<NodeId>>,
@@ -53,10 +53,10 @@ impl Group {
 }
 
 /// The machines of one group that a shape may use, at least one.
-pub(crate) struct Alike<'f> {
+pub(crate) struct EquivalentNodes<'f> {
     /// Number of the group.
     pub number: usize,
-    pub face: &'f Face,
+    pub face: &'f NodeSignature,
     pub nodes: Nodes<'f>,
 }
 
@@ -103,7 +103,7 @@ pub(crate) struct Fleet {
     groups: Vec<Group>,
     /// Numbers of groups that had no machine when the plan began, for reuse.
     spare: Vec<usize>,
-    by_face: BTreeMap<Arc<Face>, usize>,
+    by_face: BTreeMap<Arc<NodeSignature>, usize>,
     of_node: BTreeMap<NodeId, usize>,
     racks: Racks,
     /// Machines whose group comes from the plan instead of the state.
@@ -116,9 +116,9 @@ pub(crate) struct Fleet {
     /// By GPU type, the number of machines that have some, in service or not.
     present: BTreeMap<GpuTypeId, u32>,
     /// Made for the first selector.
-    marked: Option<Marked>,
+    marked: Option<AttributeIndex>,
     /// With `moves` at that time.
-    chosen: BTreeMap<Selector, (u64, Chosen)>,
+    chosen: BTreeMap<Selector, (u64, AllowedNodes)>,
     /// How often machines have changed their group.
     moves: u64,
     /// The groups of the last moves, in order; `None` = the machine left all groups.
@@ -179,7 +179,7 @@ impl Fleet {
         (self.nodes, self.allocs) = (state.nodes.clone(), state.allocs.clone());
         (self.claimed, self.unheard) = (claimed, unheard.clone());
         for id in changed {
-            let face = state.nodes.get(&id).map(|node| face_of(state, unheard, id, &node.value));
+            let face = state.nodes.get(&id).map(|node| signature_of(state, unheard, id, &node.value));
             self.put(id, face);
         }
         self.forget_empty();
@@ -191,12 +191,12 @@ impl Fleet {
         let touched: BTreeSet<NodeId> = machines.touched[self.read..].iter().copied().collect();
         self.read = machines.touched.len();
         for id in touched {
-            self.put(id, planned_face(machines, id));
+            self.put(id, planned_signature(machines, id));
             self.planned.insert(id);
         }
     }
 
-    fn put(&mut self, id: NodeId, face: Option<Face>) {
+    fn put(&mut self, id: NodeId, face: Option<NodeSignature>) {
         let number = face.map(|face| match self.by_face.get(&face) {
             Some(number) => *number,
             None => self.new_group(Arc::new(face)),
@@ -207,10 +207,10 @@ impl Fleet {
         }
         self.moves += 1;
         self.entered.push_back(number);
-        if self.entered.len() > ENTERED {
+        if self.entered.len() > MAX_TRACKED_MOVES {
             self.entered.pop_front();
         }
-        let rack = self.racks.of(id);
+        let rack = self.racks.rack_of(id);
         if let Some(before) = before {
             self.of_node.remove(&id);
             let group = &mut self.groups[before];
@@ -232,7 +232,7 @@ impl Fleet {
         }
     }
 
-    fn new_group(&mut self, face: Arc<Face>) -> usize {
+    fn new_group(&mut self, face: Arc<NodeSignature>) -> usize {
         let group = Group { face: face.clone(), nodes: BTreeSet::new(), by_rack: BTreeMap::new() };
         let number = match self.spare.pop() {
             Some(number) => {
@@ -262,7 +262,7 @@ impl Fleet {
     /// Adds or subtracts what a machine has.
     fn count(&mut self, node: Option<&Node>, is_new: bool) {
         let Some(node) = node else { return };
-        let total = Total::of(node);
+        let total = NodeCapacity::from_node(node);
         let mut has = Amounts { gpus: BTreeMap::new(), cores: total.cores, mem_mib: total.mem_mib };
         node.gpus.iter().for_each(|gpu| *has.gpus.entry(gpu.gpu_type).or_default() += 1);
         let present: BTreeSet<GpuTypeId> =
@@ -295,8 +295,8 @@ impl Fleet {
     pub fn free(&self, machines: &Machines<'_>) -> BTreeMap<GpuTypeId, u32> {
         let bar = machines.bar_of_tasks(u64::MAX);
         let mut sums: BTreeMap<GpuTypeId, u32> = BTreeMap::new();
-        for (_, group) in self.groups().filter(|(_, group)| group.face.service == Service::In) {
-            let beside = group.face.alone.and_then(|alone| machines.face_beside(alone.node, bar));
+        for (_, group) in self.groups().filter(|(_, group)| group.face.service == ServiceState::In) {
+            let beside = group.face.alone.and_then(|alone| machines.signature_beside(alone.node, bar));
             for kind in &beside.as_ref().unwrap_or(&group.face).kinds {
                 *sums.entry(kind.gpu_type).or_default() += kind.usable.count_ones() * group.nodes.len() as u32;
             }
@@ -355,7 +355,7 @@ impl Fleet {
     }
 
     /// Number of the machine's group.
-    pub fn of(&self, id: NodeId) -> Option<usize> {
+    pub fn group_of(&self, id: NodeId) -> Option<usize> {
         self.of_node.get(&id).copied()
     }
 
@@ -364,7 +364,7 @@ impl Fleet {
     }
 
     /// The machines that the selector allows.
-    pub fn chosen(&mut self, selector: &Selector) -> Chosen {
+    pub fn chosen(&mut self, selector: &Selector) -> AllowedNodes {
         let known = self.chosen.get(selector);
         if let Some((_, chosen)) = known.filter(|(at, _)| *at == self.moves) {
             return chosen.clone();
@@ -372,15 +372,15 @@ impl Fleet {
         let (listed, are_out) = match known {
             Some((_, chosen)) => (chosen.listed.clone(), chosen.are_out),
             None => {
-                let marked = self.marked.get_or_insert_with(|| Marked::of(&self.nodes));
+                let marked = self.marked.get_or_insert_with(|| AttributeIndex::new(&self.nodes));
                 let (listed, are_out) = marked.choose(&self.nodes, selector);
                 (Arc::new(listed), are_out)
             }
         };
         let count = if are_out { self.machines() - listed.len() } else { listed.len() };
         let grouped = Arc::new(self.grouped(&listed));
-        let chosen = Chosen { listed, are_out, grouped, count };
-        if self.chosen.len() >= SELECTORS {
+        let chosen = AllowedNodes { listed, are_out, grouped, count };
+        if self.chosen.len() >= MAX_CACHED_SELECTORS {
             self.chosen.clear();
         }
         self.chosen.insert(selector.clone(), (self.moves, chosen.clone()));
@@ -388,7 +388,7 @@ impl Fleet {
     }
 
     /// The machines that the shape selects; `None` if it selects none.
-    pub fn chosen_by(&mut self, shape: &Shape) -> Option<Chosen> {
+    pub fn chosen_by(&mut self, shape: &Shape) -> Option<AllowedNodes> {
         shape.machines.as_ref().map(|selector| self.chosen(selector))
     }
 
@@ -400,25 +400,25 @@ impl Fleet {
     }
 
     /// What it costs to look at each group of machines that the shape allows.
-    pub fn looks(&mut self, shape: &Shape) -> u64 {
+    pub fn scan_cost(&mut self, shape: &Shape) -> u64 {
         let Some(chosen) = self.chosen_by(shape) else { return self.len() as u64 };
         // To ask a machine takes less than to look at a group.
-        let asked = self.marked.as_ref().map_or(0, Marked::len) / 8;
+        let asked = self.marked.as_ref().map_or(0, AttributeIndex::len) / 8;
         (self.len() + chosen.listed.len() + asked) as u64
     }
 
     /// The machines of the job's reservation that its own selection allows; `None` if it names no reservation.
-    pub fn in_window(&self, machines: &Machines<'_>, chosen: Option<&Chosen>) -> Option<Chosen> {
+    pub fn in_window(&self, machines: &Machines<'_>, chosen: Option<&AllowedNodes>) -> Option<AllowedNodes> {
         let nodes = machines.window_nodes()?.iter().copied();
         let listed: Vec<NodeId> = nodes.filter(|id| chosen.is_none_or(|chosen| chosen.allows(*id))).collect();
         let (count, grouped) = (listed.len(), Arc::new(self.grouped(&listed)));
-        Some(Chosen { listed: Arc::new(listed), are_out: false, grouped, count })
+        Some(AllowedNodes { listed: Arc::new(listed), are_out: false, grouped, count })
     }
 
-    fn grouped(&self, nodes: &[NodeId]) -> Grouped {
-        let mut grouped = Grouped::new();
+    fn grouped(&self, nodes: &[NodeId]) -> NodesByGroup {
+        let mut grouped = NodesByGroup::new();
         for id in nodes {
-            if let Some(number) = self.of(*id) {
+            if let Some(number) = self.group_of(*id) {
                 grouped.entry(number).or_default().push(*id);
             }
         }
@@ -426,8 +426,8 @@ impl Fleet {
     }
 
     /// The groups of all machines, or of these.
-    pub fn alike<'f>(&'f self, among: Option<&'f Chosen>) -> Vec<Alike<'f>> {
-        let alike = |number: usize, nodes| Alike { number, face: &self.groups[number].face, nodes };
+    pub fn alike<'f>(&'f self, among: Option<&'f AllowedNodes>) -> Vec<EquivalentNodes<'f>> {
+        let alike = |number: usize, nodes| EquivalentNodes { number, face: &self.groups[number].face, nodes };
         let Some(chosen) = among else {
             return self.groups().map(|(number, group)| alike(number, Nodes::AllBut(&group.nodes, &[]))).collect();
         };
@@ -442,27 +442,27 @@ impl Fleet {
     }
 }
 
-fn service_of(node: &Node, unheard: &BTreeSet<NodeId>, id: NodeId) -> Service {
+fn service_of(node: &Node, unheard: &BTreeSet<NodeId>, id: NodeId) -> ServiceState {
     match node.admin {
-        NodeAdmin::Out { .. } => Service::Out,
-        NodeAdmin::Ready if unheard.contains(&id) => Service::Silent,
-        NodeAdmin::Ready => Service::In,
+        NodeAdmin::Out { .. } => ServiceState::Out,
+        NodeAdmin::Ready if unheard.contains(&id) => ServiceState::Silent,
+        NodeAdmin::Ready => ServiceState::In,
     }
 }
 
 /// The face by the state.
-fn face_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &Node) -> Face {
+fn signature_of(state: &State, unheard: &BTreeSet<NodeId>, id: NodeId, node: &Node) -> NodeSignature {
     let nothing = Alloc::default();
     let alloc = state.allocs.get(&id).unwrap_or(&nothing);
     let is_full = !state.takes_lease(id, alloc.leases.len(), TaskKey::only(JobId(0)));
-    Face::of(state, node, alloc, service_of(node, unheard, id), is_full, None)
+    NodeSignature::new(state, node, alloc, service_of(node, unheard, id), is_full, None)
 }
 
 /// The face by what the plan has left there.
-fn planned_face(machines: &Machines<'_>, id: NodeId) -> Option<Face> {
+fn planned_signature(machines: &Machines<'_>, id: NodeId) -> Option<NodeSignature> {
     let (node, alloc) = machines.node(id)?;
     let (parts, kept) = machines.changes_on(id);
-    let alone = (kept > 0).then_some(Alone { node: id, parts, kept });
+    let alone = (kept > 0).then_some(UniqueTag { node: id, parts, kept });
     let is_full = !machines.has_lease_left(id, TaskKey::only(JobId(0)));
-    Some(Face::of(machines.state, node, alloc, service_of(node, machines.unheard, id), is_full, alone))
+    Some(NodeSignature::new(machines.state, node, alloc, service_of(node, machines.unheard, id), is_full, alone))
 }

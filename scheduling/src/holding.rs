@@ -3,7 +3,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use statemachine::command::PlacePart;
+use statemachine::command::PlacementPart;
 use statemachine::record::{Alloc, Devices, Lease, Node, Part, PartState, Versioned};
 use statemachine::table::Table;
 use statemachine::{NodeId, State, TenantId, Token};
@@ -16,9 +16,9 @@ pub const ENDLESS_MS: u64 = 1 << 45;
 const DAY_MS: u64 = 24 * 3_600_000;
 
 /// How long a part may be overdue, in ms, before it counts as one without a limit.
-const OVERDUE_MS: u64 = 600_000;
+const OVERDUE_TIMEOUT_MS: u64 = 600_000;
 /// The same for one that is ending: behind its grace all its processes were killed.
-const UNDYING_MS: u64 = 30_000;
+const UNKILLABLE_TIMEOUT_MS: u64 = 30_000;
 
 /// When a part ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl End {
 
 /// What one part holds on one machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Holding {
+pub(crate) struct Allocation {
     /// Whose job it belongs to.
     tenant: TenantId,
     end: End,
@@ -57,16 +57,16 @@ pub(crate) struct Holding {
 
 /// A part that is kept for a waiting task or by a reservation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Kept {
+pub(crate) struct ReservedPart {
     pub from_ms: u64,
     pub until_ms: u64,
-    pub part: PlacePart,
+    pub part: PlacementPart,
     /// The reservation that keeps it, by its place in `Machines::windows`.
     pub window: Option<usize>,
 }
 
-impl Holding {
-    pub(crate) fn of_placed(part: &PlacePart, end: End, tenant: TenantId) -> Self {
+impl Allocation {
+    pub(crate) fn from_placement(part: &PlacementPart, end: End, tenant: TenantId) -> Self {
         let gpus = part.gpu_order.iter().fold(0, |mask, slot| mask | 1 << slot);
         let (cores_by_numa, devices) = (part.cores_by_numa.clone(), part.devices.clone());
         Self { tenant, end, gpus, cores_by_numa, mem_mib: part.mem_mib, devices }
@@ -108,7 +108,7 @@ pub(crate) fn free_of(alloc: &Alloc) -> Alloc {
 }
 
 /// Takes what the part holds.
-pub(crate) fn take(alloc: &mut Alloc, part: &PlacePart) {
+pub(crate) fn take(alloc: &mut Alloc, part: &PlacementPart) {
     for slot in &part.gpu_order {
         alloc.free_gpus &= !(1 << slot);
     }
@@ -131,17 +131,17 @@ pub(crate) fn lower(free: &mut Alloc, other: &Alloc) {
 
 /// What each lease of a state holds on each machine. Kept from plan to plan.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct AllocationIndex {
     leases: Table<Token, Versioned<Lease>>,
     /// Sorted by token.
-    on: BTreeMap<NodeId, Vec<(Token, Holding)>>,
+    on: BTreeMap<NodeId, Vec<(Token, Allocation)>>,
     /// The leases that have ended by the fault of a machine, and still drain.
     lost: BTreeSet<Token>,
     /// `Meta::paused_ms` of the state.
     paused_ms: u64,
 }
 
-impl Held {
+impl AllocationIndex {
     /// Reads the leases that changed; one whose job got another time limit counts as changed.
     pub fn begin(&mut self, state: &State) {
         if self.paused_ms != state.meta.paused_ms {
@@ -170,14 +170,14 @@ impl Held {
                 let devices = part.devices.clone();
                 let here = self.on.entry(part.node).or_default();
                 let at = here.partition_point(|(of, _)| *of <= token);
-                here.insert(at, (token, Holding { tenant, end, gpus, cores_by_numa, mem_mib, devices }));
+                here.insert(at, (token, Allocation { tenant, end, gpus, cores_by_numa, mem_mib, devices }));
             }
         }
         self.leases = state.leases.clone();
     }
 
     /// Sorted by token.
-    pub fn on(&self, id: NodeId) -> impl ExactSizeIterator<Item = &Holding> + Clone {
+    pub fn on(&self, id: NodeId) -> impl ExactSizeIterator<Item = &Allocation> + Clone {
         let here = self.on.get(&id).map(Vec::as_slice).unwrap_or_default();
         here.iter().map(|(_, holding)| holding)
     }
@@ -204,7 +204,7 @@ fn due(state: &State, lease: &Lease) -> End {
             spec.length_ms().map(|length| lease.since_ms().saturating_add(length).saturating_sub(state.meta.paused_ms))
         }
     };
-    let late_ms = if lease.verdict.is_some() { UNDYING_MS } else { OVERDUE_MS };
+    let late_ms = if lease.verdict.is_some() { UNKILLABLE_TIMEOUT_MS } else { OVERDUE_TIMEOUT_MS };
     end_ms.map_or(End::Unknown { since_ms }, |end_ms| End::Due { since_ms, end_ms, late_ms })
 }
 
@@ -215,28 +215,28 @@ pub(crate) fn lease_end_ms(state: &State, lease: &Lease) -> Option<u64> {
 
 /// The same where these machines are silent. There the end of a decided lease is unknown: its processes may run until
 /// their own deadline.
-pub(crate) fn told_end_ms(state: &State, unheard: &BTreeSet<NodeId>, lease: &Lease) -> Option<u64> {
+pub(crate) fn reported_end_ms(state: &State, unheard: &BTreeSet<NodeId>, lease: &Lease) -> Option<u64> {
     let is_silent = |part: &Part| part.state != PartState::Released && unheard.contains(&part.node);
     let may_live_on = lease.verdict.is_some() && lease.parts.iter().any(is_silent);
     if may_live_on { None } else { lease_end_ms(state, lease) }
 }
 
 /// The lease has no known end, and has run for so long that none is to be expected.
-pub(crate) fn runs_on(state: &State, lease: &Lease) -> bool {
+pub(crate) fn runs_indefinitely(state: &State, lease: &Lease) -> bool {
     lease_end_ms(state, lease).is_none() && lease.granted_ms.saturating_add(DAY_MS) <= state.meta.clock_ms
 }
 
 /// What is held on one machine, each with its end. Ends lie in the future, since these parts still run.
 pub(crate) fn with_ends<'a>(
-    holdings: impl Iterator<Item = &'a Holding> + Clone,
+    holdings: impl Iterator<Item = &'a Allocation> + Clone,
     now_ms: u64,
-) -> Vec<(u64, &'a Holding)> {
-    let since = |holding: &Holding| holding.end.seen_at(now_ms).err();
+) -> Vec<(u64, &'a Allocation)> {
+    let since = |holding: &Allocation| holding.end.seen_at(now_ms).err();
     let mut endless: Vec<u64> = holdings.clone().filter_map(since).collect();
     endless.sort_unstable();
     // Parts of equal age count in their order.
     let mut equal: BTreeMap<u64, u64> = BTreeMap::new();
-    let mut end_ms = |holding: &Holding| match holding.end.seen_at(now_ms) {
+    let mut end_ms = |holding: &Allocation| match holding.end.seen_at(now_ms) {
         Ok(end_ms) => end_ms.max(now_ms.saturating_add(1)),
         Err(since_ms) => {
             let nth = equal.entry(since_ms).or_default();

@@ -61,7 +61,7 @@ mod windows;
 pub use bandwidth::BandwidthTable;
 pub use explain::{Explainer, reason_for};
 pub use holding::ENDLESS_MS;
-pub use outlook::{Outlook, Start};
+pub use outlook::{Forecast, Start};
 pub use plan::{Cache, Limits, Plan, PlannedStart, plan};
 pub use reason::Reason;
 pub use recall::{memory_of, recall};

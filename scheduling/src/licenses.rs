@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use statemachine::license::LicenseLack;
+use statemachine::license::LicenseShortage;
 use statemachine::record::Counts;
 use statemachine::spec::JobSpec;
 use statemachine::{JobId, State};
@@ -15,10 +15,10 @@ use crate::reason::Reason;
 
 /// Those that some job of the plan needs, by name.
 #[derive(Default)]
-pub(crate) struct Licenses(BTreeMap<String, Stock>);
+pub(crate) struct Licenses(BTreeMap<String, LicenseTimeline>);
 
 #[derive(Default)]
-struct Stock {
+struct LicenseTimeline {
     all: u32,
     /// Not held by a job that runs or that the plan starts.
     free: u32,
@@ -34,7 +34,7 @@ struct Stock {
 
 /// The reason by the state alone.
 pub(crate) fn lack_now(state: &State, spec: &JobSpec) -> Option<Reason> {
-    let LicenseLack { name, needs, free, all } = state.license_lack(spec)?;
+    let LicenseShortage { name, needs, free, all } = state.license_lack(spec)?;
     Some(Reason::LicensesBusy { name, needs, free, all, kept_for: None })
 }
 
@@ -121,8 +121,8 @@ impl Licenses {
         }
     }
 
-    fn stock(&mut self, machines: &Machines<'_>, name: &str) -> &mut Stock {
-        self.0.entry(name.to_owned()).or_insert_with(|| Stock::of(machines, name))
+    fn stock(&mut self, machines: &Machines<'_>, name: &str) -> &mut LicenseTimeline {
+        self.0.entry(name.to_owned()).or_insert_with(|| LicenseTimeline::new(machines, name))
     }
 }
 
@@ -132,8 +132,8 @@ fn end_of(machines: &Machines<'_>, spec: &JobSpec, from_ms: u64) -> u64 {
     end_ms.max(from_ms.saturating_add(1))
 }
 
-impl Stock {
-    fn of(machines: &Machines<'_>, name: &str) -> Self {
+impl LicenseTimeline {
+    fn new(machines: &Machines<'_>, name: &str) -> Self {
         let (state, all) = (machines.state, machines.state.licenses_of(name));
         let now_ms = state.meta.clock_ms;
         let mut stock = Self { all, free: all, ..Self::default() };
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_job_finds_the_first_time_with_enough_for_its_whole_run() {
-        let mut stock = Stock { all: 3, ..Stock::default() };
+        let mut stock = LicenseTimeline { all: 3, ..LicenseTimeline::default() };
         stock.enter(10, 50, 2);
         stock.enter(10, 100, 1);
         // Kept for a job that goes first.

@@ -21,20 +21,20 @@ use std::sync::Arc;
 
 use statemachine::record::{Job, Versioned};
 use statemachine::settings::OrderBy;
-use statemachine::state::{Holders, Kin, QueueKey, Waiter};
+use statemachine::state::{Holders, SchedulingClass, QueueKey, Waiter};
 use statemachine::{JobId, NodeId, State, TaskKey, TenantId, UserId};
 
 use crate::quota::has_guarantees;
 
-/// Most kin, and most jobs of each, that `Line::first_that` looks at.
-const KIN_LOOKS: usize = 16;
-const JOB_LOOKS: usize = 32;
+/// Most kin, and most jobs of each, that `TenantQueue::first_that` looks at.
+const MAX_CLASSES_SCANNED: usize = 16;
+const MAX_JOBS_SCANNED: usize = 32;
 
 /// Resolution of the ratio.
-const PARTS: u128 = 1 << 20;
+const RATIO_SCALE: u128 = 1 << 20;
 
 /// The shortest guess in ms, as in the bounded slowdown.
-const SHORTEST_MS: u64 = 10_000;
+const MIN_RUNTIME_ESTIMATE_MS: u64 = 10_000;
 
 /// What a cycle tells the next one, so that the order does not turn against a job for which machines idle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,18 +69,18 @@ impl Memory {
     }
 
     /// The job's start is known, so that none without a time limit overtakes it.
-    pub(crate) fn is_told(&self, job: JobId) -> bool {
+    pub(crate) fn has_known_start(&self, job: JobId) -> bool {
         self.told.iter().any(|first| first.job == job)
     }
 
     /// Both hold, so that no other tenant's turn takes the job's machines either.
     pub(crate) fn is_promised(&self, job: JobId) -> bool {
-        self.is_firm(job) && self.is_told(job)
+        self.is_firm(job) && self.has_known_start(job)
     }
 
     /// What other replicas need of it.
-    pub fn kept_for(&self) -> KeptFor {
-        KeptFor {
+    pub fn kept_for(&self) -> MemorySummary {
+        MemorySummary {
             planned: self.planned.iter().copied().collect(),
             told: self.told.iter().map(|first| first.job).collect(),
             firm: self.firm.iter().copied().collect(),
@@ -90,7 +90,7 @@ impl Memory {
 
 /// A leader's memory as other replicas know it: the jobs in `planned`, `told` and `firm`. The rest holds for one cycle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KeptFor {
+pub struct MemorySummary {
     pub planned: Vec<JobId>,
     pub told: Vec<JobId>,
     pub firm: Vec<JobId>,
@@ -120,7 +120,7 @@ impl Rank {
     /// `aged_after_ms` is the wait after which a job goes before any ratio; 0 = never.
     pub fn new(waited_ms: u64, guess_ms: u64, aged_after_ms: u64, seq: u64) -> Self {
         let aged = aged_after_ms > 0 && waited_ms >= aged_after_ms;
-        let ratio = u128::from(waited_ms) * PARTS / u128::from(guess_ms.max(SHORTEST_MS));
+        let ratio = u128::from(waited_ms) * RATIO_SCALE / u128::from(guess_ms.max(MIN_RUNTIME_ESTIMATE_MS));
         let ratio = u64::try_from(ratio).unwrap_or(u64::MAX);
         // The highest number stands for aged jobs, the second highest for firm ones.
         let ratio = Reverse(if aged { u64::MAX } else { ratio.min(u64::MAX - 2) });
@@ -159,16 +159,16 @@ impl Rank {
 /// How far a tenant's line was walked: the level (queue and priority), and the last job that was passed of each kin
 /// there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Passed {
-    level: Kin,
-    last: BTreeMap<Kin, (u64, JobId)>,
+pub(crate) struct QueueCursor {
+    level: SchedulingClass,
+    last: BTreeMap<SchedulingClass, (u64, JobId)>,
 }
 
 /// The waiting jobs of one tenant, from the highest priority down.
-pub(crate) struct Line<'a> {
+pub(crate) struct TenantQueue<'a> {
     state: &'a State,
-    passed: Passed,
-    kin: Vec<Kindred<'a>>,
+    passed: QueueCursor,
+    kin: Vec<ClassQueue<'a>>,
     /// The first job of each kin at this level, in order, with the kin's place in `kin`.
     heads: BTreeSet<(Rank, usize)>,
     /// The kin that have a head, by user.
@@ -185,23 +185,23 @@ pub(crate) struct Line<'a> {
 }
 
 /// Jobs of one kin.
-struct Kindred<'a> {
-    alike: Alike,
+struct ClassQueue<'a> {
+    alike: ClassRank,
     head: Waiter,
-    /// Of the head, as it stands in `Line::heads`.
+    /// Of the head, as it stands in `TenantQueue::heads`.
     rank: Rank,
     job: Option<&'a Job>,
     /// The jobs behind the head, once they are needed.
     behind: Option<Box<dyn Iterator<Item = Waiter> + 'a>>,
-    rows: Rows<'a>,
-    last: Option<(Kin, (u64, JobId))>,
+    rows: JobCursor<'a>,
+    last: Option<(SchedulingClass, (u64, JobId))>,
     /// An array that has just started a task and has another: it stands apart from its kin.
     again: bool,
 }
 
 /// What the ranks of all jobs of a kin have in common, for as long as a walk lasts.
 #[derive(Clone, Copy)]
-struct Alike {
+struct ClassRank {
     guess_ms: u64,
     /// Attempts of the user: now, and at the last cycle.
     running: u32,
@@ -209,7 +209,7 @@ struct Alike {
 }
 
 /// Looks up jobs by ascending ids: a few steps from the last one cost less than a new look-up.
-struct Rows<'a> {
+struct JobCursor<'a> {
     state: &'a State,
     at: JobId,
     behind: Option<Box<dyn Iterator<Item = Row<'a>> + 'a>>,
@@ -218,11 +218,11 @@ struct Rows<'a> {
 type Row<'a> = (&'a JobId, &'a Versioned<Job>);
 
 /// Ids this close are reached by steps.
-const NEAR: u64 = 16;
+const MAX_STEP_DISTANCE: u64 = 16;
 
-impl<'a> Rows<'a> {
+impl<'a> JobCursor<'a> {
     fn get(&mut self, id: JobId) -> Option<&'a Job> {
-        let is_near = id > self.at && id.0 - self.at.0 <= NEAR;
+        let is_near = id > self.at && id.0 - self.at.0 <= MAX_STEP_DISTANCE;
         self.at = id;
         if !is_near {
             self.behind = None;
@@ -234,17 +234,17 @@ impl<'a> Rows<'a> {
     }
 }
 
-impl<'a> Line<'a> {
+impl<'a> TenantQueue<'a> {
     /// Starts behind `passed`, and leaves out the tasks in `skip`.
     pub fn new(
         state: &'a State,
         tenant: TenantId,
-        passed: Option<Passed>,
+        passed: Option<QueueCursor>,
         skip: &BTreeSet<QueueKey>,
         memory: Arc<Memory>,
     ) -> Self {
-        let level = Kin::first_of(tenant);
-        let passed = passed.unwrap_or(Passed { level, last: BTreeMap::new() });
+        let level = SchedulingClass::first_of(tenant);
+        let passed = passed.unwrap_or(QueueCursor { level, last: BTreeMap::new() });
         let mut line = Self {
             state,
             passed,
@@ -261,7 +261,7 @@ impl<'a> Line<'a> {
         line
     }
 
-    pub fn into_passed(mut self) -> Passed {
+    pub fn into_passed(mut self) -> QueueCursor {
         self.passed.last.extend(self.kin.iter().filter_map(|kin| kin.last));
         self.passed
     }
@@ -275,10 +275,10 @@ impl<'a> Line<'a> {
         let state = self.state;
         let here = self.heads.iter().map(|(_, kin)| &self.kin[*kin]);
         let here = here.map(|kin| (kin.head, kin.alike, kin.again));
-        let below = kin_below(state, self.passed.level).map(|first| (first, self.alike(first.kin), false));
-        let mut found: Vec<(Kin, Rank, QueueKey)> = Vec::new();
-        for (first, alike, again) in here.chain(below).take(KIN_LOOKS) {
-            let behind = state.index.kins.behind(first).take(if again { 0 } else { JOB_LOOKS });
+        let below = classes_below(state, self.passed.level).map(|first| (first, self.alike(first.kin), false));
+        let mut found: Vec<(SchedulingClass, Rank, QueueKey)> = Vec::new();
+        for (first, alike, again) in here.chain(below).take(MAX_CLASSES_SCANNED) {
+            let behind = state.index.kins.behind(first).take(if again { 0 } else { MAX_JOBS_SCANNED });
             for waiter in std::iter::once(first).chain(behind) {
                 let job = state.jobs.get(&waiter.job).map(|job| &job.value);
                 if job.is_some_and(fits) && (again || !skip.contains(&waiter.key())) {
@@ -287,13 +287,13 @@ impl<'a> Line<'a> {
             }
         }
         found.sort_unstable();
-        found.into_iter().map(|(.., key)| key).take(JOB_LOOKS).collect()
+        found.into_iter().map(|(.., key)| key).take(MAX_JOBS_SCANNED).collect()
     }
 
     /// Passes the first job and returns it.
     pub fn pass(&mut self, skip: &BTreeSet<QueueKey>) -> Option<&'a Job> {
         let (_, kin) = self.heads.pop_first()?;
-        let Kindred { head, job, again, .. } = self.kin[kin];
+        let ClassQueue { head, job, again, .. } = self.kin[kin];
         if !again {
             self.kin[kin].last = Some((head.kin, (head.seq, head.job)));
         }
@@ -323,20 +323,20 @@ impl<'a> Line<'a> {
     pub fn start(&mut self, job: (JobId, &'a Job), goes_on: bool) {
         let (id, job) = job;
         *self.started.entry(job.user).or_default() += 1;
-        self.kin_of(job.user).into_iter().for_each(|kin| self.rank_again(kin));
+        self.classes_of(job.user).into_iter().for_each(|kin| self.rank_again(kin));
         if goes_on {
-            let head = Waiter { kin: Kin::of(job, None), seq: job.seq, job: id };
+            let head = Waiter { kin: SchedulingClass::new(job, None), seq: job.seq, job: id };
             let alike = self.alike(head.kin);
             let rank = self.rank(&head, Some(job), alike, true);
-            let rows = Rows { state: self.state, at: JobId(0), behind: None };
+            let rows = JobCursor { state: self.state, at: JobId(0), behind: None };
             let behind = Some(Box::new(std::iter::empty()) as Box<dyn Iterator<Item = Waiter>>);
-            self.join(Kindred { alike, head, rank, job: Some(job), behind, rows, last: None, again: true });
+            self.join(ClassQueue { alike, head, rank, job: Some(job), behind, rows, last: None, again: true });
         }
     }
 
     /// Ranks the head of a kin anew.
     fn rank_again(&mut self, kin: usize) {
-        let Kindred { head, rank: before, job, alike, again, .. } = self.kin[kin];
+        let ClassQueue { head, rank: before, job, alike, again, .. } = self.kin[kin];
         let rank = self.rank(&head, job, alike, again);
         if rank != before {
             self.heads.remove(&(before, kin));
@@ -346,25 +346,25 @@ impl<'a> Line<'a> {
     }
 
     /// Puts the head of a new kin in line.
-    fn join(&mut self, kin: Kindred<'a>) {
+    fn join(&mut self, kin: ClassQueue<'a>) {
         self.heads.insert((kin.rank, self.kin.len()));
         self.of_users.insert((kin.head.kin.user, self.kin.len()));
         self.kin.push(kin);
     }
 
     /// The user's kin that have a head.
-    fn kin_of(&self, user: UserId) -> Vec<usize> {
+    fn classes_of(&self, user: UserId) -> Vec<usize> {
         self.of_users.range((user, 0)..=(user, usize::MAX)).map(|(_, kin)| *kin).collect()
     }
 
-    fn alike(&self, kin: Kin) -> Alike {
+    fn alike(&self, kin: SchedulingClass) -> ClassRank {
         let running = |holders: &Holders| holders.get(&(kin.tenant, kin.user)).copied().unwrap_or(0);
         let (running, had) = (running(&self.state.index.holders), running(&self.memory.holders));
-        Alike { guess_ms: self.state.guess_ms(kin.user, kin.limit_ms), running, had }
+        ClassRank { guess_ms: self.state.guess_ms(kin.user, kin.limit_ms), running, had }
     }
 
     /// `again`: this walk has started a task of the array.
-    fn rank(&self, waiter: &Waiter, job: Option<&Job>, Alike { guess_ms, running, had }: Alike, again: bool) -> Rank {
+    fn rank(&self, waiter: &Waiter, job: Option<&Job>, ClassRank { guess_ms, running, had }: ClassRank, again: bool) -> Rank {
         let started = self.started.get(&waiter.kin.user).copied().unwrap_or(0);
         let behind = waiter.kin.level() == self.passed.level;
         let rank = Rank { behind, ..rank(self.state, waiter, job, guess_ms) };
@@ -392,7 +392,7 @@ impl<'a> Line<'a> {
     pub fn leave(&mut self, key: QueueKey, skip: &BTreeSet<QueueKey>) {
         self.let_go(key);
         let user = self.state.jobs.get(&key.task.job).map(|job| job.value.user);
-        let kin = user.and_then(|user| self.kin_of(user).into_iter().find(|kin| self.kin[*kin].head.key() == key));
+        let kin = user.and_then(|user| self.classes_of(user).into_iter().find(|kin| self.kin[*kin].head.key() == key));
         let Some(kin) = kin else { return };
         self.heads.remove(&(self.kin[kin].rank, kin));
         self.follow(kin, skip);
@@ -422,7 +422,7 @@ impl<'a> Line<'a> {
     fn descend(&mut self) -> bool {
         let next = self.passed.level.next_level();
         if let Some(level) = next {
-            self.passed = Passed { level, last: BTreeMap::new() };
+            self.passed = QueueCursor { level, last: BTreeMap::new() };
             self.kin.clear();
         }
         next.is_some()
@@ -431,7 +431,7 @@ impl<'a> Line<'a> {
     /// Goes to the first level from here on that has jobs left.
     fn enter(&mut self, skip: &BTreeSet<QueueKey>) {
         loop {
-            let Passed { level, last } = &mut self.passed;
+            let QueueCursor { level, last } = &mut self.passed;
             let first = self.state.index.kins.firsts(*level).next();
             let Some(first) = first.filter(|first| first.kin.tenant == level.tenant) else { return };
             if first.kin.level() != *level {
@@ -448,9 +448,9 @@ impl<'a> Line<'a> {
     /// Finds the first job of each kin behind the last one passed.
     fn find_heads(&mut self, skip: &BTreeSet<QueueKey>) {
         let (state, level) = (self.state, self.passed.level);
-        self.told = self.told_here(skip);
+        self.told = self.known_starts_here(skip);
         self.has_array = false;
-        let mut before: Option<(UserId, u64, Alike)> = None;
+        let mut before: Option<(UserId, u64, ClassRank)> = None;
         for waiter in state.index.kins.firsts(level).take_while(|waiter| waiter.kin.level() == level) {
             let stands = |other: &Waiter| !skip.contains(&other.key());
             let first = match self.passed.last.get(&waiter.kin) {
@@ -465,10 +465,10 @@ impl<'a> Line<'a> {
                 let known = before.filter(|(of, limit, _)| (*of, *limit) == (user, limit_ms));
                 let alike = known.map_or_else(|| self.alike(waiter.kin), |(.., alike)| alike);
                 before = Some((user, limit_ms, alike));
-                let mut rows = Rows { state, at: JobId(0), behind: None };
+                let mut rows = JobCursor { state, at: JobId(0), behind: None };
                 let job = rows.get(first.job);
                 let rank = self.rank(&first, job, alike, false);
-                self.join(Kindred { alike, head: first, rank, job, behind: None, rows, last: None, again: false });
+                self.join(ClassQueue { alike, head: first, rank, job, behind: None, rows, last: None, again: false });
             }
         }
         let heads = || self.heads.iter().map(|(_, kin)| *kin);
@@ -480,8 +480,8 @@ impl<'a> Line<'a> {
     }
 
     /// The jobs of this level with planned starts that still wait and were not passed.
-    fn told_here(&self, skip: &BTreeSet<QueueKey>) -> BTreeSet<Waiter> {
-        let Passed { level, last } = &self.passed;
+    fn known_starts_here(&self, skip: &BTreeSet<QueueKey>) -> BTreeSet<Waiter> {
+        let QueueCursor { level, last } = &self.passed;
         let here = self.memory.told.range(Waiter::first_of(*level)..).take_while(|first| first.kin.level() == *level);
         let is_passed = |first: &Waiter| last.get(&first.kin).is_some_and(|last| (first.seq, first.job) <= *last);
         let stands = |first: &&Waiter| {
@@ -492,14 +492,14 @@ impl<'a> Line<'a> {
 }
 
 /// The first job of each kin of the tenant's lower priorities.
-fn kin_below(state: &State, level: Kin) -> impl Iterator<Item = Waiter> + '_ {
+fn classes_below(state: &State, level: SchedulingClass) -> impl Iterator<Item = Waiter> + '_ {
     let firsts = level.next_level().into_iter().flat_map(|below| state.index.kins.firsts(below));
     firsts.take_while(move |first| first.kin.tenant == level.tenant)
 }
 
 /// Jobs without a time limit wait in the job's tenant at a lower priority, as far as a look at some kin finds them.
 pub(crate) fn has_endless_below(state: &State, job: &Job) -> bool {
-    let mut below = kin_below(state, Kin::of(job, None).level()).take(KIN_LOOKS);
+    let mut below = classes_below(state, SchedulingClass::new(job, None).level()).take(MAX_CLASSES_SCANNED);
     below.any(|first| first.kin.limit_ms == 0)
 }
 
@@ -523,7 +523,7 @@ pub(crate) fn is_under_way(job: &Job) -> bool {
 /// that stand behind it in this, not only the next one.
 pub(crate) fn standing(state: &State, id: JobId, job: &Job) -> (Reverse<i32>, i16, bool) {
     let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
-    let rank = rank(state, &Waiter { kin: Kin::of(job, task), seq: job.seq, job: id }, Some(job), 0);
+    let rank = rank(state, &Waiter { kin: SchedulingClass::new(job, task), seq: job.seq, job: id }, Some(job), 0);
     (Reverse(job.spec.priority), rank.nice, rank.late)
 }
 

@@ -22,7 +22,7 @@ pub fn first(count: usize) -> Mask {
 }
 
 /// The most NVLinks of one GPU. An island with more between its GPUs ends in a switch.
-const MOST_LINKS_OF_A_GPU: usize = 18;
+const MAX_NVLINKS_PER_GPU: usize = 18;
 
 /// Where a matrix is too short, its missing entries mean no NVLink and another socket.
 #[derive(Clone, Debug)]
@@ -158,7 +158,7 @@ impl Links {
             .map(|(a, b)| self.nvlinks(a, b));
         let (least, most) = links.fold((u8::MAX, 0), |(least, most), n| (least.min(n), most.max(n)));
         let uniform = least == most && least > 0;
-        let more_than_a_gpu_has = usize::from(most) * size.saturating_sub(1) > MOST_LINKS_OF_A_GPU;
+        let more_than_a_gpu_has = usize::from(most) * size.saturating_sub(1) > MAX_NVLINKS_PER_GPU;
         size > 1 && uniform && (self.facts.nvswitch || size > 2 && more_than_a_gpu_has)
     }
 }

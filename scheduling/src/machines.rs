@@ -7,26 +7,26 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use statemachine::command::PlacePart;
+use statemachine::command::PlacementPart;
 use statemachine::fit;
 use statemachine::record::{Alloc, Node};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
-use crate::choices::Choices;
-use crate::choose::Want;
-use crate::face::Face;
-use crate::holding::{self, End, Held, Holding, Kept};
+use crate::choices::GpuSelectionCache;
+use crate::choose::GpuRequest;
+use crate::face::NodeSignature;
+use crate::holding::{self, End, AllocationIndex, Allocation, ReservedPart};
 use crate::windows::{self, Window};
 
 /// An optimistic estimate takes jobs to use `1 / HASTE` of their limits: on real logs four of five waiting jobs start
 /// no sooner than that.
-const HASTE: u64 = 10;
+const OPTIMISTIC_SPEEDUP: u64 = 10;
 
 /// What a shape asks of the GPUs of one machine; `None` for a shape without GPUs.
-pub(crate) fn want_of(shape: &Shape) -> Option<Want> {
+pub(crate) fn gpu_request(shape: &Shape) -> Option<GpuRequest> {
     let gpus = shape.gpus_per_node();
-    (gpus > 0).then_some(Want { gpus, several_nodes: shape.nodes > 1, min_mbps: shape.min_bandwidth_mbps })
+    (gpus > 0).then_some(GpuRequest { gpus, several_nodes: shape.nodes > 1, min_mbps: shape.min_bandwidth_mbps })
 }
 
 /// The state's machines, less what the plan has taken.
@@ -37,11 +37,11 @@ pub(crate) struct Machines<'a> {
     pub(crate) hasty: bool,
     /// Leases that count as ending at once, since the examined job may end them.
     pub(crate) cleared: BTreeSet<Token>,
-    left: BTreeMap<NodeId, Left>,
+    left: BTreeMap<NodeId, RemainingResources>,
     /// Machines that lost something, in order. Each view of the machines remembers how far it has read.
     pub(crate) touched: Vec<NodeId>,
-    held: Arc<Held>,
-    kept: BTreeMap<NodeId, Vec<Kept>>,
+    held: Arc<AllocationIndex>,
+    kept: BTreeMap<NodeId, Vec<ReservedPart>>,
     /// When the parts that are kept for tasks are needed.
     starts: BTreeSet<u64>,
     windows: Vec<Window<'a>>,
@@ -52,25 +52,25 @@ pub(crate) struct Machines<'a> {
     /// The job can't start before; 0 = at any time.
     not_before_ms: u64,
     /// Parts that this plan frees by preemption; the state has no claims for them yet.
-    made_room: Vec<PlacePart>,
+    made_room: Vec<PlacementPart>,
     /// Faces of the machines where something is kept, until these lose more.
-    faces: RefCell<BTreeMap<NodeId, Faces>>,
+    faces: RefCell<BTreeMap<NodeId, Signatures>>,
 }
 
 /// By bar and reservation.
-type Faces = Vec<((u64, Option<usize>), Arc<Face>)>;
+type Signatures = Vec<((u64, Option<usize>), Arc<NodeSignature>)>;
 
-struct Left {
+struct RemainingResources {
     alloc: Alloc,
     /// Parts that the plan has put here.
-    parts: Vec<Holding>,
+    parts: Vec<Allocation>,
     /// The number of parts, from the first, that fill a claim of the state.
     claimed: usize,
 }
 
 impl<'a> Machines<'a> {
     /// `held` must be of this state.
-    pub(crate) fn new(state: &'a State, held: Arc<Held>, unheard: &'a BTreeSet<NodeId>) -> Self {
+    pub(crate) fn new(state: &'a State, held: Arc<AllocationIndex>, unheard: &'a BTreeSet<NodeId>) -> Self {
         let mut machines = Self {
             state,
             unheard,
@@ -81,7 +81,7 @@ impl<'a> Machines<'a> {
             held,
             kept: BTreeMap::new(),
             starts: BTreeSet::new(),
-            windows: windows::of_state(state),
+            windows: windows::from_state(state),
             window_starts: BTreeSet::new(),
             inside: None,
             not_before_ms: 0,
@@ -99,7 +99,7 @@ impl<'a> Machines<'a> {
             for id in &window.record.nodes {
                 let Some(node) = self.state.nodes.get(id) else { continue };
                 let part = windows::whole(*id, &node.value);
-                let kept = Kept { from_ms: window.from_ms, until_ms: window.until_ms, part, window: Some(nth) };
+                let kept = ReservedPart { from_ms: window.from_ms, until_ms: window.until_ms, part, window: Some(nth) };
                 self.kept.entry(*id).or_default().push(kept);
                 self.touched.push(*id);
             }
@@ -107,7 +107,7 @@ impl<'a> Machines<'a> {
     }
 
     /// Sets the examined job: its reservation decides which machines it may use.
-    pub(crate) fn look_for(&mut self, spec: &JobSpec) {
+    pub(crate) fn set_job(&mut self, spec: &JobSpec) {
         let name = spec.reservation();
         let own = |window: &Window<'_>| window.record.name == name;
         self.inside = if name.is_empty() { None } else { self.windows.iter().position(own) };
@@ -115,7 +115,7 @@ impl<'a> Machines<'a> {
     }
 
     /// Starts of the examined job are sought from then on.
-    pub(crate) fn look_from(&mut self, from_ms: u64) {
+    pub(crate) fn set_earliest_start(&mut self, from_ms: u64) {
         self.not_before_ms = from_ms;
     }
 
@@ -217,7 +217,7 @@ impl<'a> Machines<'a> {
     }
 
     /// The face of a machine in service for a task that still runs at `bar`.
-    pub(crate) fn face_beside(&self, id: NodeId, bar: u64) -> Option<Arc<Face>> {
+    pub(crate) fn signature_beside(&self, id: NodeId, bar: u64) -> Option<Arc<NodeSignature>> {
         let asked = (bar, self.inside);
         let mut faces = self.faces.borrow_mut();
         let known = faces.entry(id).or_default();
@@ -225,7 +225,7 @@ impl<'a> Machines<'a> {
             return Some(face.clone());
         }
         let (node, alloc) = self.beside(id, bar)?;
-        let face = Arc::new(Face::of_free(self.state, node, &alloc));
+        let face = Arc::new(NodeSignature::with_free(self.state, node, &alloc));
         known.push((asked, face.clone()));
         Some(face)
     }
@@ -234,7 +234,7 @@ impl<'a> Machines<'a> {
     /// earlier.
     pub(crate) fn free_during(&self, id: NodeId, from_ms: u64, until_ms: u64, bar: u64) -> Option<Alloc> {
         let (node, alloc) = self.node(id)?;
-        let kept: Vec<&Kept> = self.kept_on(id).filter(|kept| kept.from_ms <= bar).collect();
+        let kept: Vec<&ReservedPart> = self.kept_on(id).filter(|kept| kept.from_ms <= bar).collect();
         let holdings = self.holdings(id);
         let at = |time: u64| {
             let mut alloc = holding::free_of(alloc);
@@ -254,7 +254,7 @@ impl<'a> Machines<'a> {
     }
 
     /// The parts on a machine with the times of their ends, in no order.
-    pub(crate) fn holdings(&self, id: NodeId) -> Vec<(u64, &Holding)> {
+    pub(crate) fn holdings(&self, id: NodeId) -> Vec<(u64, &Allocation)> {
         let leased = self.held.on(id);
         let planned = self.left.get(&id).map(|left| left.parts.as_slice()).unwrap_or_default();
         let now_ms = self.state.meta.clock_ms;
@@ -272,7 +272,7 @@ impl<'a> Machines<'a> {
     /// How long a job holds its machines, and its end if it starts now.
     pub(crate) fn length_of(&self, spec: &JobSpec) -> (Option<u64>, End) {
         let (length, now_ms) = (spec.length_ms(), self.state.meta.clock_ms);
-        let length = if self.hasty { Some(length.map_or(1, |length| length / HASTE)) } else { length };
+        let length = if self.hasty { Some(length.map_or(1, |length| length / OPTIMISTIC_SPEEDUP)) } else { length };
         let ends = |length| End::By(now_ms.saturating_add(length));
         (length, length.map_or(End::Unknown { since_ms: now_ms }, ends))
     }
@@ -288,7 +288,7 @@ impl<'a> Machines<'a> {
     }
 
     /// Takes a part that a claim of the state keeps. This comes before all other placements.
-    pub(crate) fn take_claimed(&mut self, part: &PlacePart, end: End, tenant: TenantId) {
+    pub(crate) fn take_claimed(&mut self, part: &PlacementPart, end: End, tenant: TenantId) {
         self.take(part, end, tenant);
         if let Some(left) = self.left.get_mut(&part.node) {
             left.claimed = left.parts.len();
@@ -305,7 +305,7 @@ impl<'a> Machines<'a> {
 
     /// Keeps a part from now on, for a task that jobs make room for and that ends at `until_ms`. `is_new`: the state has no
     /// claim for it yet.
-    pub(crate) fn keep_room(&mut self, part: &PlacePart, until_ms: u64, is_new: bool) {
+    pub(crate) fn keep_room(&mut self, part: &PlacementPart, until_ms: u64, is_new: bool) {
         self.keep(self.state.meta.clock_ms, until_ms, part.clone());
         if is_new {
             self.made_room.push(part.clone());
@@ -313,7 +313,7 @@ impl<'a> Machines<'a> {
     }
 
     /// What is kept on a machine for others than the examined job.
-    pub(crate) fn kept_on(&self, id: NodeId) -> impl Iterator<Item = &Kept> {
+    pub(crate) fn kept_on(&self, id: NodeId) -> impl Iterator<Item = &ReservedPart> {
         let kept = self.kept.get(&id).map(Vec::as_slice).unwrap_or_default();
         kept.iter().filter(|kept| kept.window.is_none() || kept.window != self.inside)
     }
@@ -341,22 +341,22 @@ impl<'a> Machines<'a> {
     }
 
     /// Keeps a part for a waiting task.
-    pub(crate) fn keep(&mut self, from_ms: u64, until_ms: u64, part: PlacePart) {
+    pub(crate) fn keep(&mut self, from_ms: u64, until_ms: u64, part: PlacementPart) {
         self.starts.insert(from_ms);
         self.touch(part.node);
-        self.kept.entry(part.node).or_default().push(Kept { from_ms, until_ms, part, window: None });
+        self.kept.entry(part.node).or_default().push(ReservedPart { from_ms, until_ms, part, window: None });
     }
 
     /// A part of `shape` in what is free on the machine, with GPUs of `gpu_type` if it needs any.
     pub(crate) fn part(
         &self,
-        choices: &mut Choices,
+        choices: &mut GpuSelectionCache,
         (id, node, alloc): (NodeId, &Node, &Alloc),
         shape: &Shape,
         gpu_type: Option<GpuTypeId>,
-    ) -> Option<PlacePart> {
+    ) -> Option<PlacementPart> {
         let (cores, mem_mib) = fit::request_on(node, shape);
-        let gpu_order = match (want_of(shape), gpu_type) {
+        let gpu_order = match (gpu_request(shape), gpu_type) {
             (Some(want), Some(gpu_type)) => {
                 let usable = fit::usable_gpus(node, alloc, &[gpu_type]);
                 choices.choose(self.state, node.class, usable, want).as_ref().ok()?.order.clone()
@@ -365,20 +365,20 @@ impl<'a> Machines<'a> {
         };
         let cores_by_numa = cores_beside(node, alloc, cores, &gpu_order)?;
         let devices = fit::take_devices(node, &alloc.devices_free, shape)?;
-        let part = PlacePart { node: id, epoch: node.epoch, gpu_order, cores_by_numa, mem_mib, devices };
+        let part = PlacementPart { node: id, epoch: node.epoch, gpu_order, cores_by_numa, mem_mib, devices };
         fit::fit(node, alloc, shape, &part).is_ok().then_some(part)
     }
 
     /// Takes a part of a job of this tenant out of what is free, until it ends.
-    pub(crate) fn take(&mut self, part: &PlacePart, end: End, tenant: TenantId) {
+    pub(crate) fn take(&mut self, part: &PlacementPart, end: End, tenant: TenantId) {
         let left = match self.left.entry(part.node) {
             Entry::Occupied(left) => left.into_mut(),
             Entry::Vacant(new) => {
                 let Some(alloc) = self.state.allocs.get(&part.node) else { return };
-                new.insert(Left { alloc: holding::free_of(alloc), parts: Vec::new(), claimed: 0 })
+                new.insert(RemainingResources { alloc: holding::free_of(alloc), parts: Vec::new(), claimed: 0 })
             }
         };
-        left.parts.push(Holding::of_placed(part, end, tenant));
+        left.parts.push(Allocation::from_placement(part, end, tenant));
         holding::take(&mut left.alloc, part);
         self.touch(part.node);
     }

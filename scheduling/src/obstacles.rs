@@ -4,19 +4,19 @@
 use std::collections::BTreeSet;
 
 use statemachine::fit::{self, NoFit};
-use statemachine::people::few;
-use statemachine::preemption::{Protection, Rights};
+use statemachine::people::abbreviate_names;
+use statemachine::preemption::{Protection, PreemptionRights};
 use statemachine::record::{Alloc, Job, Node};
 use statemachine::{JobId, NodeId, State, Token};
 
-use crate::entitled::Waiting;
+use crate::entitled::PendingJob;
 use crate::preempt::asks;
 use crate::reason::Reason;
 
 /// Most machines that are named.
-const NAMED: usize = 3;
+const MAX_LISTED_NODES: usize = 3;
 
-impl Waiting<'_> {
+impl PendingJob<'_> {
     /// Names the machines that have the GPUs free for a job that lacks GPUs, and too few cores or too little memory.
     pub fn short_of_more(&self, reason: &Reason) -> Vec<String> {
         let state = self.state;
@@ -37,7 +37,7 @@ impl Waiting<'_> {
             Some(format!("{} has the GPUs free, but only {lack} that it needs there, beside {holders}", node.name))
         };
         let machines = state.nodes.iter().filter_map(|(id, node)| Some((*id, &node.value, state.allocs.get(id)?)));
-        machines.filter_map(short).take(NAMED).collect()
+        machines.filter_map(short).take(MAX_LISTED_NODES).collect()
     }
 
     /// Names the jobs that its planned start counts on ending.
@@ -61,7 +61,7 @@ impl Waiting<'_> {
         if running.is_empty() {
             return Some("no job ends for it, since none that runs has a priority with --preemptible".to_owned());
         }
-        let rights = Rights::new(state, self.task, &asks(self.shape, None), &self.look.coming)?;
+        let rights = PreemptionRights::new(state, self.task, &asks(self.shape, None), &self.look.coming)?;
         let mut tenants = BTreeSet::new();
         for (token, other) in running.into_iter().filter(|(_, other)| other.spec.priority < job.spec.priority) {
             if rights.against(token) != Err(Protection::Guarantee) {
@@ -73,7 +73,7 @@ impl Waiting<'_> {
             true => "its priority ends no job: no preemptible one that runs has a lower one".to_owned(),
             false => format!(
                 "its priority ends no job: that would take {} below what is guaranteed",
-                few(tenants.into_iter())
+                abbreviate_names(tenants.into_iter())
             ),
         })
     }
@@ -83,7 +83,7 @@ impl Waiting<'_> {
         let ids: Vec<String> =
             leases.filter_map(|token| Some(id_of(self.state, self.state.leases.get(&token)?.value.task.job))).collect();
         let word = if ids.len() == 1 { "job" } else { "jobs" };
-        (!ids.is_empty()).then(|| format!("{word} {}", few(ids.iter().map(String::as_str))))
+        (!ids.is_empty()).then(|| format!("{word} {}", abbreviate_names(ids.iter().map(String::as_str))))
     }
 }
 

@@ -27,11 +27,11 @@ use statemachine::spec::{JobSpec, Shape};
 use statemachine::state::QueueKey;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
-use crate::line::{self, Line, Memory, Passed};
+use crate::line::{self, TenantQueue, Memory, QueueCursor};
 use crate::quota::has_guarantees;
 
 /// One whole in the units of a share.
-const WHOLE: u128 = 1_000_000_000_000;
+const SHARE_SCALE: u128 = 1_000_000_000_000;
 
 /// ln 2 in millionths: a constant use of 1 for ever leaves a decayed sum of half-life / ln 2.
 const LN_2: u128 = 693_147;
@@ -39,7 +39,7 @@ const LN_2: u128 = 693_147;
 /// How far the order was walked.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    passed: BTreeMap<TenantId, Passed>,
+    passed: BTreeMap<TenantId, QueueCursor>,
     /// Tasks that were passed before their place in the line: aged ones, and those within a guarantee.
     early: BTreeSet<QueueKey>,
     /// Tasks with planned starts, in the order; set by `plan`.
@@ -50,10 +50,10 @@ pub struct Position {
 pub struct Order<'a> {
     state: &'a State,
     capacity: Amounts,
-    places: BTreeMap<Place, Standing>,
+    places: BTreeMap<TreeNode, TreeNodeState>,
     passed: Position,
     /// The tasks of each tenant by priority and ratio.
-    lines: BTreeMap<TenantId, Line<'a>>,
+    lines: BTreeMap<TenantId, TenantQueue<'a>>,
     /// The aged tasks of each tenant that were not passed, the oldest first.
     aged: BTreeMap<TenantId, VecDeque<QueueKey>>,
     /// The first tasks within a guarantee of each tenant that needed them, in order. Use only grows, so what does not
@@ -65,7 +65,7 @@ pub struct Order<'a> {
 }
 
 /// What a planning cycle knows of the machines, and of the last cycle.
-pub(crate) struct Known<'b, 'a> {
+pub(crate) struct OrderContext<'b, 'a> {
     pub capacity: Amounts,
     /// Whether some machine could run such a job.
     pub could_run: &'b mut dyn FnMut(&'a JobSpec) -> bool,
@@ -74,14 +74,14 @@ pub(crate) struct Known<'b, 'a> {
 
 /// Tasks of one array that a planning cycle lets begin.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Coming {
+pub(crate) struct ArrayStarts {
     /// The plan starts them.
     pub placed: u32,
     /// Room is being made for them.
     pub claimed: u32,
 }
 
-impl Coming {
+impl ArrayStarts {
     pub fn all(self) -> u32 {
         self.placed.saturating_add(self.claimed)
     }
@@ -89,7 +89,7 @@ impl Coming {
 
 /// A place in the tree: the root, a tenant with all below it, or a tenant's own tasks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum TreeNode {
     Root,
     Tenant(TenantId),
     Own(TenantId),
@@ -111,28 +111,28 @@ struct Rank {
     guarantee: Guarantee,
     /// False if GPUs idle for the first task, whose start is known: the turn stays with it.
     can_wait: bool,
-    /// In `WHOLE`ths, divided by the weight.
+    /// In `SHARE_SCALE`ths, divided by the weight.
     share: u64,
     /// Place of the first task in the queue.
     seq: u64,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Standing {
+struct TreeNodeState {
     used: Amounts,
     past: Usage,
     weight: u32,
-    /// Share of its current and past use, in `WHOLE`ths, divided by the weight.
+    /// Share of its current and past use, in `SHARE_SCALE`ths, divided by the weight.
     share: u64,
     /// The first task below this place with its rank; `None` if none is left.
     first: Option<(Rank, QueueKey)>,
     /// The children that have tasks left, the first in the order last.
-    below: Vec<(Rank, Place)>,
+    below: Vec<(Rank, TreeNode)>,
 }
 
-impl Standing {
+impl TreeNodeState {
     /// Where a child stands or would stand in `below`.
-    fn place_of(&self, ranked: &(Rank, Place)) -> Result<usize, usize> {
+    fn place_of(&self, ranked: &(Rank, TreeNode)) -> Result<usize, usize> {
         self.below.binary_search_by(|other| ranked.cmp(other))
     }
 }
@@ -140,20 +140,20 @@ impl Standing {
 impl<'a> Order<'a> {
     /// The order from a position of the same state on.
     pub fn new(state: &'a State, passed: Position) -> Self {
-        Self::knowing(
+        Self::with_context(
             state,
             passed,
-            Known { capacity: capacity(state), could_run: &mut |_| true, memory: Arc::default() },
+            OrderContext { capacity: capacity(state), could_run: &mut |_| true, memory: Arc::default() },
         )
     }
 
-    pub(crate) fn knowing(state: &'a State, passed: Position, known: Known<'_, 'a>) -> Self {
-        let Known { capacity, could_run, memory } = known;
+    pub(crate) fn with_context(state: &'a State, passed: Position, known: OrderContext<'_, 'a>) -> Self {
+        let OrderContext { capacity, could_run, memory } = known;
         let (places, lines, aged, within) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         let is_fair = state.meta.settings.planning.order == OrderBy::Fair;
         let has_rivals = is_fair && has_guarantees(state) && waiting_tenants(state).nth(1).is_some();
         let mut order = Self { state, capacity, places, passed, lines, aged, within, has_rivals, memory };
-        order.places.insert(Place::Root, Standing::default());
+        order.places.insert(TreeNode::Root, TreeNodeState::default());
         let below = sums_below(state);
         for tenant in waiting_tenants(state) {
             order.plant(tenant, &below);
@@ -161,7 +161,7 @@ impl<'a> Order<'a> {
             let aged = aged.filter(|key| !order.passed.early.contains(key)).collect();
             order.aged.insert(tenant, aged);
             let passed = order.passed.passed.get(&tenant).cloned();
-            order.lines.insert(tenant, Line::new(state, tenant, passed, &order.passed.early, order.memory.clone()));
+            order.lines.insert(tenant, TenantQueue::new(state, tenant, passed, &order.passed.early, order.memory.clone()));
             order.rank(tenant);
         }
         order
@@ -175,17 +175,17 @@ impl<'a> Order<'a> {
 
     /// Tasks are left.
     pub fn has_more(&self) -> bool {
-        self.places.get(&Place::Root).is_some_and(|root| !root.below.is_empty())
+        self.places.get(&TreeNode::Root).is_some_and(|root| !root.below.is_empty())
     }
 
     /// Jobs without a time limit stood behind the tenant's last task for its planned start alone.
     pub(crate) fn has_let_go(&self, tenant: TenantId) -> bool {
-        self.lines.get(&tenant).is_some_and(Line::has_let_go)
+        self.lines.get(&tenant).is_some_and(TenantQueue::has_let_go)
     }
 
     /// A task of this job starts, or room is made for a task of this array. If more tasks than these may begin, the array
     /// joins the line again. `placed` must follow.
-    pub(crate) fn started(&mut self, key: QueueKey, job: &'a Job, coming: Coming) {
+    pub(crate) fn started(&mut self, key: QueueKey, job: &'a Job, coming: ArrayStarts) {
         let id = key.task.job;
         let goes_on = job.array().is_some() && self.state.task_to_start(id, coming.all()).is_some();
         if let Some(line) = self.lines.get_mut(&key.tenant) {
@@ -203,8 +203,8 @@ impl<'a> Order<'a> {
 
     /// A task of this tenant takes so much: its share grows, and those of the tenants above.
     pub fn placed(&mut self, tenant: TenantId, takes: &Amounts) {
-        let above = self.state.tenant_chain(tenant).map(|(id, _)| Place::Tenant(id));
-        for place in std::iter::once(Place::Own(tenant)).chain(above) {
+        let above = self.state.tenant_chain(tenant).map(|(id, _)| TreeNode::Tenant(id));
+        for place in std::iter::once(TreeNode::Own(tenant)).chain(above) {
             if let Some(standing) = self.places.get_mut(&place) {
                 standing.used.add(takes);
                 standing.share = share(standing, &self.capacity, self.state.meta.settings.usage_half_life_ms);
@@ -219,40 +219,40 @@ impl<'a> Order<'a> {
         for (id, account) in self.state.tenant_chain(tenant) {
             let past = usage(account);
             let mut standing =
-                Standing { used: account.used.clone(), past, weight: account.policy.weight, ..Standing::default() };
+                TreeNodeState { used: account.used.clone(), past, weight: account.policy.weight, ..TreeNodeState::default() };
             if id == tenant {
-                let mut own = Standing { weight: 1, ..standing.clone() };
+                let mut own = TreeNodeState { weight: 1, ..standing.clone() };
                 if let Some((used, past)) = below.get(&id) {
                     own.used.take(used);
                     own.past.gpu_ms = own.past.gpu_ms.saturating_sub(past.gpu_ms);
                     own.past.core_ms = own.past.core_ms.saturating_sub(past.core_ms);
                 }
                 own.share = share(&own, &self.capacity, half_life_ms);
-                self.places.insert(Place::Own(id), own);
+                self.places.insert(TreeNode::Own(id), own);
             }
             standing.share = share(&standing, &self.capacity, half_life_ms);
-            self.places.entry(Place::Tenant(id)).or_insert(standing);
+            self.places.entry(TreeNode::Tenant(id)).or_insert(standing);
         }
     }
 
     /// Ranks a tenant's own tasks and every place above them again.
     fn rank(&mut self, tenant: TenantId) {
         let first = self.next_of(tenant);
-        self.settle(Place::Own(tenant), Place::Tenant(tenant), first.map(|key| (Guarantee::Beyond, key)));
+        self.settle(TreeNode::Own(tenant), TreeNode::Tenant(tenant), first.map(|key| (Guarantee::Beyond, key)));
         let state = self.state;
         for (id, account) in state.tenant_chain(tenant) {
             let first = self.first_below(id, account);
-            self.settle(Place::Tenant(id), account.parent.map_or(Place::Root, Place::Tenant), first);
+            self.settle(TreeNode::Tenant(id), account.parent.map_or(TreeNode::Root, TreeNode::Tenant), first);
         }
     }
 
     /// The first task below a tenant: that of the first child, or of the first one within the tenant's guarantee.
     fn first_below(&self, id: TenantId, account: &Tenant) -> Option<(Guarantee, QueueKey)> {
-        let below = &self.places.get(&Place::Tenant(id))?.below;
+        let below = &self.places.get(&TreeNode::Tenant(id))?.below;
         let has_guarantee = !account.policy.guaranteed.is_empty();
         let is_within =
             |key: QueueKey| has_guarantee && self.is_guaranteed(id, account, shape_of(self.state, key.task));
-        let of = |(rank, place): &(Rank, Place)| {
+        let of = |(rank, place): &(Rank, TreeNode)| {
             let (_, key) = self.places.get(place)?.first?;
             let own = match self.within.get(&key.tenant).and_then(VecDeque::front) {
                 _ if is_within(key) => Guarantee::Within,
@@ -265,14 +265,14 @@ impl<'a> Order<'a> {
         if first.0 == Guarantee::Within || !self.has_rivals || !self.has_guaranteed_left(id, account) {
             return Some(first);
         }
-        let mut others = below.iter().rev().skip(1).take(CHILDREN).filter_map(of);
+        let mut others = below.iter().rev().skip(1).take(MAX_CHILDREN_SCANNED).filter_map(of);
         let Some(within) = others.find(|(guarantee, _)| *guarantee == Guarantee::Within) else { return Some(first) };
         let stays = self.memory.planned.contains(&first.1.task.job);
         Some(if stays { (Guarantee::Before, first.1) } else { within })
     }
 
     /// Sets the first task of a place, and its rank among the children of `above`.
-    fn settle(&mut self, place: Place, above: Place, first: Option<(Guarantee, QueueKey)>) {
+    fn settle(&mut self, place: TreeNode, above: TreeNode, first: Option<(Guarantee, QueueKey)>) {
         let order = self.state.meta.settings.planning.order;
         let aged = order == OrderBy::Fifo && first.is_some_and(|(_, key)| self.first_aged(key.tenant) == Some(key));
         let Some(standing) = self.places.get_mut(&place) else { return };
@@ -344,7 +344,7 @@ impl<'a> Order<'a> {
 
     /// What the tenant uses, and gets by this walk.
     fn used_by<'b>(&'b self, id: TenantId, account: &'b Tenant) -> &'b Amounts {
-        self.places.get(&Place::Tenant(id)).map_or(&account.used, |standing| &standing.used)
+        self.places.get(&TreeNode::Tenant(id)).map_or(&account.used, |standing| &standing.used)
     }
 
     fn has_guaranteed_left(&self, id: TenantId, account: &Tenant) -> bool {
@@ -373,7 +373,7 @@ impl Iterator for Order<'_> {
 impl<'a> Order<'a> {
     /// The next task with its job. Of an array the queue names no task: it holds an array once, whichever is next.
     pub(crate) fn next_job(&mut self) -> Option<(QueueKey, Option<&'a Job>)> {
-        let (_, lowest) = self.places.get(&Place::Root)?.below.last()?;
+        let (_, lowest) = self.places.get(&TreeNode::Root)?.below.last()?;
         let (_, key) = self.places.get(lowest)?.first?;
         let state = self.state;
         let look_up = || state.jobs.get(&key.task.job).map(|job| &job.value);
@@ -409,8 +409,8 @@ pub(crate) fn walk<'a>(
     memory: Arc<Memory>,
     starts: impl Fn(JobId) -> usize + 'a,
 ) -> impl Iterator<Item = QueueKey> + 'a {
-    let known = Known { capacity: capacity(state), could_run: &mut |_| true, memory };
-    let mut order = Order::knowing(state, Position::default(), known);
+    let known = OrderContext { capacity: capacity(state), could_run: &mut |_| true, memory };
+    let mut order = Order::with_context(state, Position::default(), known);
     let most = order.capacity.gpus.iter().max_by_key(|(_, count)| **count).map(|(gpu_type, _)| *gpu_type);
     std::iter::from_fn(move || {
         let key = order.next()?;
@@ -422,13 +422,13 @@ pub(crate) fn walk<'a>(
 }
 
 /// Most children of a tenant that are examined for one within its guarantee.
-const CHILDREN: usize = 16;
+const MAX_CHILDREN_SCANNED: usize = 16;
 
 /// Most tasks of a tenant that count as aged at a time. Others follow when these have started.
-const AGED: usize = 64;
+const MAX_AGED_TASKS: usize = 64;
 /// Most tasks of one priority that are examined for this, and most priorities, from the lowest.
-const AGED_LOOKS: usize = 4_096;
-const AGED_PRIORITIES: usize = 64;
+const MAX_AGED_SCANNED: usize = 4_096;
+const MAX_AGED_PRIORITIES: usize = 64;
 
 /// The tenant's aged tasks, the oldest first, without those that no machine could run.
 fn aged_tasks<'a>(state: &'a State, tenant: TenantId, could_run: &mut dyn FnMut(&'a JobSpec) -> bool) -> Vec<QueueKey> {
@@ -437,19 +437,19 @@ fn aged_tasks<'a>(state: &'a State, tenant: TenantId, could_run: &mut dyn FnMut(
     }
     let mut aged = Vec::new();
     let mut below = Bound::Excluded(QueueKey::first_of(TenantId(tenant.0.saturating_add(1))));
-    for _ in 0..AGED_PRIORITIES {
+    for _ in 0..MAX_AGED_PRIORITIES {
         let last = state.index.queue.range((Bound::Included(QueueKey::first_of(tenant)), below)).next_back();
         let Some((last, ())) = last else { break };
         // Within one priority the oldest stands first.
         let first = QueueKey { seq: 0, task: TaskKey { job: JobId(0), index: 0 }, ..*last };
         let equal = state.index.queue.range(first..=*last).map(|(key, ())| *key);
-        let old = equal.take_while(|key| is_old(state, key.task)).take(AGED_LOOKS);
+        let old = equal.take_while(|key| is_old(state, key.task)).take(MAX_AGED_SCANNED);
         let mut runs = |key: &QueueKey| state.jobs.get(&key.task.job).is_some_and(|job| could_run(&job.value.spec));
-        aged.extend(old.filter(|key| is_aged(state, key.task) && runs(key)).take(AGED));
+        aged.extend(old.filter(|key| is_aged(state, key.task) && runs(key)).take(MAX_AGED_TASKS));
         below = Bound::Excluded(first);
     }
     aged.sort_unstable_by_key(|key| key.seq);
-    aged.truncate(AGED);
+    aged.truncate(MAX_AGED_TASKS);
     aged
 }
 
@@ -554,24 +554,24 @@ pub(crate) fn waiting_tenants(state: &State) -> impl Iterator<Item = TenantId> +
 pub(crate) fn uses_less_now(state: &State, first: &Tenant, second: &Tenant) -> bool {
     let capacity = capacity(state);
     let now = |tenant: &Tenant| {
-        let standing = Standing { used: tenant.used.clone(), weight: tenant.policy.weight, ..Standing::default() };
+        let standing = TreeNodeState { used: tenant.used.clone(), weight: tenant.policy.weight, ..TreeNodeState::default() };
         share(&standing, &capacity, state.meta.settings.usage_half_life_ms)
     };
     now(first) < now(second)
 }
 
-/// The dominant share of current use plus that of past use, by weight, in `WHOLE`ths.
-fn share(standing: &Standing, capacity: &Amounts, half_life_ms: u64) -> u64 {
+/// The dominant share of current use plus that of past use, by weight, in `SHARE_SCALE`ths.
+fn share(standing: &TreeNodeState, capacity: &Amounts, half_life_ms: u64) -> u64 {
     let part = |used: u128, all: u64| if all == 0 { 0 } else { used / u128::from(all) };
     let (used, past) = (&standing.used, &standing.past);
     let of_type = used
         .gpus
         .iter()
-        .map(|(gpu_type, count)| part(u128::from(*count) * WHOLE, u64::from(capacity.of_type(*gpu_type))));
-    let cores = part(u128::from(used.cores) * WHOLE, u64::from(capacity.cores));
-    let memory = part(u128::from(used.mem_mib) * WHOLE, capacity.mem_mib);
+        .map(|(gpu_type, count)| part(u128::from(*count) * SHARE_SCALE, u64::from(capacity.of_type(*gpu_type))));
+    let cores = part(u128::from(used.cores) * SHARE_SCALE, u64::from(capacity.cores));
+    let memory = part(u128::from(used.mem_mib) * SHARE_SCALE, capacity.mem_mib);
     let now = of_type.chain([cores, memory]).max().unwrap_or(0);
-    let average = |sum_ms: u64| u128::from(sum_ms) * LN_2 * (WHOLE / 1_000_000) / u128::from(half_life_ms.max(1));
+    let average = |sum_ms: u64| u128::from(sum_ms) * LN_2 * (SHARE_SCALE / 1_000_000) / u128::from(half_life_ms.max(1));
     let before =
         part(average(past.gpu_ms), capacity.all_gpus()).max(part(average(past.core_ms), u64::from(capacity.cores)));
     u64::try_from((now + before) / u128::from(standing.weight.max(1))).unwrap_or(u64::MAX)

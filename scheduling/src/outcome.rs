@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use statemachine::command::{self, Place, PlacePart};
-use statemachine::state::{Holders, Kin, Waiter};
+use statemachine::command::{self, TaskPlacement, PlacementPart};
+use statemachine::state::{Holders, SchedulingClass, Waiter};
 use statemachine::{JobId, State, TaskKey, Token};
 
 use crate::holding::ENDLESS_MS;
@@ -12,13 +12,13 @@ use crate::order::Position;
 use crate::reason::Reason;
 
 /// Most placements of one `Plan` command, as `apply` accepts it.
-pub(crate) const PLACES_PER_COMMAND: usize = 4_096;
+pub(crate) const MAX_PLACEMENTS_PER_COMMAND: usize = 4_096;
 
 /// Most bytes of one `Plan` command: an entry of the log holds 128 KiB.
-const BYTES_PER_COMMAND: usize = 120 << 10;
+const MAX_BYTES_PER_COMMAND: usize = 120 << 10;
 
 /// Most machines of a planned start that the next cycle spares: each placement looks at all of them.
-const IDLING: usize = 64;
+const MAX_SPARED_NODES: usize = 64;
 
 /// The outcome of one cycle.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub struct Plan {
     /// Log index of the planned state.
     pub base_index: u64,
     /// In the order of the queue.
-    pub places: Vec<Place>,
+    pub places: Vec<TaskPlacement>,
     /// Why the other tasks that the cycle looked at don't start, in the order of the queue. Equal shapes share a
     /// reason.
     pub reasons: Vec<(TaskKey, Arc<Reason>)>,
@@ -54,7 +54,7 @@ pub struct PlannedStart {
     pub task: TaskKey,
     /// Cluster time. From `ENDLESS_MS` on it is unknown: the task waits for jobs without a time limit.
     pub start_ms: u64,
-    pub parts: Vec<PlacePart>,
+    pub parts: Vec<PlacementPart>,
     /// The leases that are ended for it at that time. It starts once their grace is over.
     pub victims: Vec<Token>,
 }
@@ -77,7 +77,7 @@ impl Plan {
         if self.planned_starts.is_empty() && self.firsts.is_empty() {
             return Arc::default();
         }
-        let idle_on = |part: &PlacePart| {
+        let idle_on = |part: &PlacementPart| {
             let free = state.allocs.get(&part.node).map_or(0, |alloc| alloc.free_gpus);
             part.gpu_order.iter().filter(|slot| free >> **slot & 1 == 1).count()
         };
@@ -91,7 +91,7 @@ impl Plan {
         let firm = self.planned_starts.iter().filter(is_firm).map(|start| start.task.job).collect();
         let planned =
             self.planned_starts.iter().map(|start| start.task.job).chain(self.firsts.iter().copied()).collect();
-        let machines = |start: &PlannedStart| start.parts.iter().map(|part| part.node).take(IDLING).collect();
+        let machines = |start: &PlannedStart| start.parts.iter().map(|part| part.node).take(MAX_SPARED_NODES).collect();
         let idling = self.planned_starts.iter().find(is_firm).map(|start| (start.task.job, machines(start)));
         let is_array = |job: JobId| state.jobs.get(&job).is_some_and(|job| job.value.array().is_some());
         let known = self.planned_starts.iter().filter(|start| start.known_start_ms().is_some()).map(|start| start.task);
@@ -111,7 +111,7 @@ impl Plan {
         for place in &self.places {
             let more = encoded_bytes(place);
             let full =
-                |last: &command::Plan| last.places.len() >= PLACES_PER_COMMAND || bytes + more > BYTES_PER_COMMAND;
+                |last: &command::Plan| last.places.len() >= MAX_PLACEMENTS_PER_COMMAND || bytes + more > MAX_BYTES_PER_COMMAND;
             if commands.last().is_none_or(full) {
                 commands.push(command::Plan { base_index: self.base_index, places: Vec::new() });
                 bytes = 0;
@@ -129,12 +129,12 @@ impl Plan {
 pub(crate) fn waiter_of(state: &State, task: TaskKey) -> Option<Waiter> {
     let job = &state.jobs.get(&task.job)?.value;
     let record = state.tasks.get(&task).map(|task| &task.value);
-    Some(Waiter { kin: Kin::of(job, record), seq: job.seq, job: task.job })
+    Some(Waiter { kin: SchedulingClass::new(job, record), seq: job.seq, job: task.job })
 }
 
 /// An upper bound of the bytes of a placement in the log: full-width integers, 8-byte lengths.
-fn encoded_bytes(place: &Place) -> usize {
-    let devices = |part: &PlacePart| part.devices.iter().map(|(of, _)| 26 + of.len()).sum::<usize>();
-    let part = |part: &PlacePart| 36 + part.gpu_order.len() + 2 * part.cores_by_numa.len() + devices(part);
+fn encoded_bytes(place: &TaskPlacement) -> usize {
+    let devices = |part: &PlacementPart| part.devices.iter().map(|(of, _)| 26 + of.len()).sum::<usize>();
+    let part = |part: &PlacementPart| 36 + part.gpu_order.len() + 2 * part.cores_by_numa.len() + devices(part);
     24 + place.parts.iter().map(part).sum::<usize>()
 }

@@ -7,30 +7,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use statemachine::account::Amounts;
-use statemachine::command::{Place, PlacePart, Preempt};
+use statemachine::command::{TaskPlacement, PlacementPart, Preempt};
 use statemachine::record::{Job, Lease};
 use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
 use statemachine::{JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use crate::cache::Cache;
-use crate::cuts::Shelf;
+use crate::cuts::ShapeArena;
 use crate::cycle::{Cycle, Limits};
-use crate::holding::{ENDLESS_MS, told_end_ms};
+use crate::holding::{ENDLESS_MS, reported_end_ms};
 use crate::line::{Memory, standing};
 use crate::order::{is_aged, waiting_task, walk};
 use crate::outcome::{Plan, PlannedStart};
 use crate::reason::Reason;
 use crate::recall::{is_in_doubt, recall_after};
-use crate::reprieve::Reprieve;
+use crate::reprieve::ProtectionExpiry;
 
 /// The outlook of one task goes up to its turn, then on to starts to come. Each step takes some hundred nanoseconds.
-pub(crate) const STEPS: Steps = Steps { turn: 1_000_000, starts: 200_000 };
+pub(crate) const DEFAULT_BUDGET: StepBudget = StepBudget { turn: 1_000_000, starts: 200_000 };
 /// Most tasks of an outlook that are looked at alone.
-const ALONE: usize = 8;
+const MAX_SINGLE_FORECASTS: usize = 8;
 
 /// Most further tasks of an array for which starts are found. Behind a longer array none is told.
-const TASKS: u32 = 64;
+const MAX_ARRAY_TASKS_ESTIMATED: u32 = 64;
 
 /// The latest start of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +45,7 @@ pub enum Start {
 
 /// The reasons and starts of all tasks that one cycle looked at.
 #[derive(Clone, Debug, Default)]
-pub struct Outlook {
+pub struct Forecast {
     /// Sorted by task.
     waiting: Vec<(TaskKey, Arc<Reason>)>,
     starts: BTreeMap<TaskKey, u64>,
@@ -58,15 +58,15 @@ pub struct Outlook {
 
 /// The outlook of one task.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Look {
-    pub placed: Option<Place>,
+pub(crate) struct TaskForecast {
+    pub placed: Option<TaskPlacement>,
     pub reason: Option<Arc<Reason>>,
     /// When and where it starts.
     pub start: Option<PlannedStart>,
     /// The waiting tasks before it in the order.
     pub ahead: Vec<TaskKey>,
     /// The placements before it.
-    pub before: Vec<Place>,
+    pub before: Vec<TaskPlacement>,
     /// The jobs that end for it, and for tasks before it.
     pub preempts: Vec<Preempt>,
     /// What the placements and these preemptions give to each tenant.
@@ -85,7 +85,7 @@ pub(crate) struct Look {
 
 /// What all looks at one state know.
 #[derive(Clone, Copy)]
-pub(crate) struct Known<'a> {
+pub(crate) struct ForecastContext<'a> {
     pub unheard: &'a BTreeSet<NodeId>,
     /// As the planner has it.
     pub memory: &'a Arc<Memory>,
@@ -93,14 +93,14 @@ pub(crate) struct Known<'a> {
 
 /// Bounds of the outlook of one task, in steps.
 #[derive(Clone, Copy)]
-pub(crate) struct Steps {
+pub(crate) struct StepBudget {
     /// To reach the task's turn in the order.
     pub turn: u64,
     /// To find the starts of the waiting tasks before it, and its own.
     pub starts: u64,
 }
 
-impl Outlook {
+impl Forecast {
     /// Estimates starts for so many steps. Later starts stay unknown.
     pub fn new(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>, steps: u64) -> Self {
         Self::after(state, cache, unheard, steps, None)
@@ -116,7 +116,7 @@ impl Outlook {
     ) -> Self {
         let is_known = last.is_some();
         let mut limits = Limits { memory: last.unwrap_or_default(), ..Limits::default() };
-        let shelf = Shelf::default();
+        let shelf = ShapeArena::default();
         let mut first = Cycle::new(state, cache, &shelf, &limits, unheard).run(&limits, None);
         let mut memory = if is_known { limits.memory.clone() } else { first.plan.memory(state) };
         let is_unsure = !is_known && (memory.matters(state) || is_in_doubt(&first.plan, state));
@@ -126,20 +126,20 @@ impl Outlook {
             // The planner remembers for which jobs it keeps machines.
             memory = recall_after(&plan, state, cache, unheard);
             limits.memory = memory.clone();
-            Self::of(Cycle::new(state, cache, &shelf, &limits, unheard).run(&limits, None), steps)
+            Self::compute(Cycle::new(state, cache, &shelf, &limits, unheard).run(&limits, None), steps)
         } else {
-            Self::of(first, steps)
+            Self::compute(first, steps)
         };
-        for task in overtaken.into_iter().take(if steps > 0 { ALONE } else { 0 }) {
-            let known = Known { unheard, memory: &memory };
-            match Look::at(state, cache, known, task, (STEPS, false)).start {
+        for task in overtaken.into_iter().take(if steps > 0 { MAX_SINGLE_FORECASTS } else { 0 }) {
+            let known = ForecastContext { unheard, memory: &memory };
+            match TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, false)).start {
                 Some(start) => outlook.starts.insert(task, start.start_ms),
                 None => outlook.starts.remove(&task),
             };
         }
         for task in std::mem::take(&mut outlook.patient).into_iter().filter(|_| steps > 0) {
             let by_ms = outlook.starts.get(&task).copied().unwrap_or(ENDLESS_MS);
-            let reprieve = Reprieve::of(state, cache, Known { unheard, memory: &memory }, task, by_ms);
+            let reprieve = ProtectionExpiry::find(state, cache, ForecastContext { unheard, memory: &memory }, task, by_ms);
             outlook.starts.extend(reprieve.map(|reprieve| (task, reprieve.start.start_ms)));
         }
         outlook
@@ -155,7 +155,7 @@ impl Outlook {
 
     /// Also returns the tasks for which no machines are kept while others behind them start or have some kept. Their
     /// starts are told as `why` tells them, without those behind.
-    fn of(mut cycle: Cycle<'_>, steps: u64) -> (Self, Vec<TaskKey>) {
+    fn compute(mut cycle: Cycle<'_>, steps: u64) -> (Self, Vec<TaskKey>) {
         let (starts, _) = cycle.estimate(steps, None);
         let promises = cycle.plan.promises();
         let overtaken = cycle.unkept.iter().filter(|(_, before)| *before < promises).map(|(task, _)| *task).collect();
@@ -163,7 +163,7 @@ impl Outlook {
         let Plan { places, mut reasons, preempts_from, .. } = cycle.plan;
         let may_end = |task: &TaskKey| state.jobs.get(&task.job).is_some_and(|job| state.may_preempt(&job.value));
         let waits = reasons.iter().filter(|(_, reason)| reason.ends_with_time()).map(|(task, _)| *task);
-        let patient = waits.filter(may_end).take(preempts_from.map_or(0, |_| ALONE)).collect();
+        let patient = waits.filter(may_end).take(preempts_from.map_or(0, |_| MAX_SINGLE_FORECASTS)).collect();
         reasons.sort_unstable_by_key(|(task, _)| *task);
         let outlook = Self {
             waiting: reasons,
@@ -194,34 +194,34 @@ impl Outlook {
     pub fn start(&self, task: TaskKey) -> Start {
         match self.starts.get(&task) {
             _ if self.placed.contains(&task) => Start::Now,
-            Some(start) => known(*start),
+            Some(start) => start_from_ms(*start),
             None => Start::Unknown,
         }
     }
 }
 
-pub(crate) fn known(start_ms: u64) -> Start {
+pub(crate) fn start_from_ms(start_ms: u64) -> Start {
     if start_ms < ENDLESS_MS { Start::At(start_ms) } else { Start::Unknown }
 }
 
-impl Look {
+impl TaskForecast {
     /// Plans up to the task's turn and estimates its start, as far as the steps last.
     pub(crate) fn at(
         state: &State,
         cache: &mut Cache,
-        Known { unheard, memory }: Known<'_>,
+        ForecastContext { unheard, memory }: ForecastContext<'_>,
         task: TaskKey,
-        (steps, hasty): (Steps, bool),
+        (steps, hasty): (StepBudget, bool),
     ) -> Self {
         let limits = Limits { steps: steps.turn, memory: memory.clone(), ..Limits::default() };
-        let shelf = Shelf::default();
+        let shelf = ShapeArena::default();
         let mut cycle = Cycle::new(state, cache, &shelf, &limits, unheard);
         cycle.machines.hasty = hasty;
         let mut cycle = cycle.run(&limits, Some(task));
         let (mut starts, cut_short) = cycle.estimate(steps.starts, Some(task));
         let steps = cycle.steps;
         let coming = cycle.coming.by_tenant().clone();
-        let behind = waiting_task(state, task).and_then(|(job, _)| cycle.first_before(job, &state.cut_of(&job.spec)));
+        let behind = waiting_task(state, task).and_then(|(job, _)| cycle.first_before(job, &state.smallest_layout(&job.spec)));
         let Plan { mut places, mut reasons, planned_starts, preempts, .. } = cycle.plan;
         let placed = places.pop_if(|place| place.task == task);
         let reason = reasons.pop_if(|(last, _)| *last == task).map(|(_, reason)| reason);
@@ -244,20 +244,20 @@ impl Look {
     pub(crate) fn start(&self) -> Start {
         match &self.start {
             _ if self.placed.is_some() => Start::Now,
-            Some(start) => known(start.start_ms),
+            Some(start) => start_from_ms(start.start_ms),
             None => Start::Unknown,
         }
     }
 
     /// The parts that the task would get.
-    pub(crate) fn parts(&self) -> &[PlacePart] {
+    pub(crate) fn parts(&self) -> &[PlacementPart] {
         let placed = self.placed.as_ref().map(|place| place.parts.as_slice());
         placed.or(self.start.as_ref().map(|start| start.parts.as_slice())).unwrap_or_default()
     }
 }
 
 /// An array with more tasks than the one whose start was found.
-struct Rest<'a> {
+struct ArrayRemainder<'a> {
     task: TaskKey,
     job: &'a Job,
     tasks: u32,
@@ -325,19 +325,19 @@ impl<'a> Cycle<'a> {
         let state = self.machines.state;
         // A task like one that found no start finds none either: more is kept by then.
         let mut hopeless = BTreeSet::new();
-        let mut rests: Vec<Rest<'a>> = Vec::new();
+        let mut rests: Vec<ArrayRemainder<'a>> = Vec::new();
         for (task, job) in jobs {
             self.steps += rests.len() as u64;
             if self.steps >= budget {
                 return false;
             }
-            let is_before = |rest: &mut Rest<'a>| is_wholly_before(state, (rest.task.job, rest.job), (task, job));
+            let is_before = |rest: &mut ArrayRemainder<'a>| is_wholly_before(state, (rest.task.job, rest.job), (task, job));
             for rest in rests.extract_if(.., is_before) {
                 let shape = self.shape_of(rest.task.job, rest.job);
-                for _ in 0..rest.tasks.min(TASKS) {
+                for _ in 0..rest.tasks.min(MAX_ARRAY_TASKS_ESTIMATED) {
                     _ = self.keep(rest.task, rest.job, shape, false);
                 }
-                if rest.tasks > TASKS {
+                if rest.tasks > MAX_ARRAY_TASKS_ESTIMATED {
                     return false;
                 }
             }
@@ -355,9 +355,9 @@ impl<'a> Cycle<'a> {
                 unknown.insert(start);
             }
             if let Some((array, progress)) = job.array() {
-                let begins = self.coming_of(task.job).all().saturating_add(1);
+                let begins = self.array_starts(task.job).all().saturating_add(1);
                 let tasks = progress.room(array, &state.meta.settings).saturating_sub(begins);
-                rests.extend((tasks > 0).then_some(Rest { task, job, tasks }));
+                rests.extend((tasks > 0).then_some(ArrayRemainder { task, job, tasks }));
             }
         }
         true
@@ -365,7 +365,7 @@ impl<'a> Cycle<'a> {
 
     /// When a task has the parts for which these leases end: at the latest when their grace is over. Unknown if a
     /// machine is silent.
-    fn freed_ms(&self, parts: &[PlacePart], victims: &[Token]) -> u64 {
+    fn freed_ms(&self, parts: &[PlacementPart], victims: &[Token]) -> u64 {
         let (state, unheard) = (self.machines.state, self.machines.unheard);
         let now_ms = state.meta.clock_ms;
         if self.machines.hasty {
@@ -375,7 +375,7 @@ impl<'a> Cycle<'a> {
             return ENDLESS_MS;
         }
         let end_ms = |lease: &Lease| match &lease.verdict {
-            Some(_) => told_end_ms(state, unheard, lease).unwrap_or(ENDLESS_MS),
+            Some(_) => reported_end_ms(state, unheard, lease).unwrap_or(ENDLESS_MS),
             None => {
                 let job = state.jobs.get(&lease.task.job);
                 now_ms.saturating_add(job.map_or(0, |job| job.value.spec.kill_grace_ms))

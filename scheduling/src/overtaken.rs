@@ -10,16 +10,16 @@ use statemachine::record::{Job, Lease, NodeAdmin};
 use statemachine::settings::OrderBy;
 use statemachine::{JobId, NodeId, Token};
 
-use crate::entitled::Waiting;
-use crate::holding::{ENDLESS_MS, told_end_ms};
+use crate::entitled::PendingJob;
+use crate::holding::{ENDLESS_MS, reported_end_ms};
 use crate::line::has_fewer;
 use crate::obstacles::id_of;
 use crate::order::uses_less_now;
 
 /// Most jobs that are named.
-const NAMED: usize = 3;
+const MAX_LISTED_JOBS: usize = 3;
 
-impl Waiting<'_> {
+impl PendingJob<'_> {
     /// Names these jobs, the last to end first, and why each could go first. `last`: the holder that ends last.
     pub fn overtaken_by(&self, last: Option<JobId>) -> Vec<String> {
         let (state, job) = (self.state, self.job);
@@ -34,7 +34,7 @@ impl Waiting<'_> {
             let first = &state.jobs.get(&lease.task.job).filter(|first| first.value.seq > job.seq)?.value;
             let holds = || last == Some(lease.task.job) || lease.parts.iter().any(|part| self.took(token, part.node));
             let took = lease.taken_ms() >= waits_since_ms && holds();
-            let end_ms = told_end_ms(state, self.unheard, lease).unwrap_or(u64::MAX);
+            let end_ms = reported_end_ms(state, self.unheard, lease).unwrap_or(u64::MAX);
             took.then_some((Reverse(end_ms), lease.task.job, token, first))
         };
         let leases = state.leases.iter().map(|(token, lease)| (*token, &lease.value));
@@ -44,10 +44,10 @@ impl Waiting<'_> {
         }
         found.sort_by_key(|(end_ms, id, ..)| (*end_ms, *id));
         let borrowed = Borrowed::without(state, &BTreeSet::new());
-        let named = found.iter().take(NAMED).map(|(_, id, token, first)| {
+        let named = found.iter().take(MAX_LISTED_JOBS).map(|(_, id, token, first)| {
             format!("job {}, submitted later, went first{}", id_of(state, *id), self.ground(*token, first, &borrowed))
         });
-        let more = (found.len() > NAMED).then(|| format!("so did {} more", found.len() - NAMED));
+        let more = (found.len() > MAX_LISTED_JOBS).then(|| format!("so did {} more", found.len() - MAX_LISTED_JOBS));
         named.chain(more).collect()
     }
 
@@ -57,7 +57,7 @@ impl Waiting<'_> {
         let start_ms = self.look.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms.min(ENDLESS_MS));
         let lease = |token: &Token| state.leases.get(token).map(|lease| &lease.value);
         let ends_sooner = |token: &Token| {
-            lease(token).and_then(|lease| told_end_ms(state, self.unheard, lease)).is_some_and(|end| end < start_ms)
+            lease(token).and_then(|lease| reported_end_ms(state, self.unheard, lease)).is_some_and(|end| end < start_ms)
         };
         let is_later = |token: &Token| {
             let other = lease(token).and_then(|lease| state.jobs.get(&lease.task.job));

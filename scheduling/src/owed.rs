@@ -16,17 +16,17 @@ use statemachine::spec::Shape;
 use statemachine::state::QueueKey;
 use statemachine::{GpuTypeId, JobId, State, TaskKey, TenantId};
 
-use crate::holding::{ENDLESS_MS, Holding};
+use crate::holding::{ENDLESS_MS, Allocation};
 use crate::order::{is_within_guarantee, waiting_tenants};
 use crate::outcome::Plan;
 use crate::quota::{has_guarantees, used};
 
 /// Waiting jobs count if they keep the GPUs that their tenant uses of its guarantee busy for longer than this, in ms.
-const LASTING_MS: u64 = 600_000;
-/// Most waiting jobs of a tenant that are added up. With more of them it has `MANY`.
-const LOOKS: usize = 64;
-/// More GPU time in ms than `LOOKS` jobs can take.
-const MANY: u128 = 1 << 110;
+const MIN_DEMAND_DURATION_MS: u64 = 600_000;
+/// Most waiting jobs of a tenant that are added up. With more of them it has `UNBOUNDED_GPU_MS`.
+const MAX_JOBS_SCANNED: usize = 64;
+/// More GPU time in ms than `MAX_JOBS_SCANNED` jobs can take.
+const UNBOUNDED_GPU_MS: u128 = 1 << 110;
 
 /// The GPUs are within the guarantee of the tenant or of one above it, beside what the plan gives these.
 pub(crate) fn is_owed(
@@ -39,7 +39,7 @@ pub(crate) fn is_owed(
 
 /// The tenants with a guarantee that have jobs waiting.
 #[derive(Default)]
-pub(crate) struct Owed<'a> {
+pub(crate) struct GuaranteedDemand<'a> {
     /// Of each tenant that has jobs waiting, the highest one in its chain with a guarantee: that includes those of the
     /// tenants below.
     tenants: BTreeMap<TenantId, &'a Tenant>,
@@ -55,8 +55,8 @@ pub(crate) struct Owed<'a> {
     read: (usize, usize, usize),
 }
 
-impl<'a> Owed<'a> {
-    pub fn of(state: &'a State) -> Self {
+impl<'a> GuaranteedDemand<'a> {
+    pub fn new(state: &'a State) -> Self {
         let mut owed = Self::default();
         if !has_guarantees(state) {
             return owed;
@@ -80,8 +80,8 @@ impl<'a> Owed<'a> {
     fn add_work(&mut self, state: &State, waiting: TenantId, guaranteed: TenantId) {
         let all = state.index.queue.range(QueueKey::first_of(waiting)..).map(|(key, ())| key);
         let jobs: Vec<JobId> =
-            all.take_while(|key| key.tenant == waiting).take(LOOKS + 1).map(|key| key.task.job).collect();
-        let (mut work, mut wants) = if jobs.len() > LOOKS { (MANY, u32::MAX) } else { (0, 0) };
+            all.take_while(|key| key.tenant == waiting).take(MAX_JOBS_SCANNED + 1).map(|key| key.task.job).collect();
+        let (mut work, mut wants) = if jobs.len() > MAX_JOBS_SCANNED { (UNBOUNDED_GPU_MS, u32::MAX) } else { (0, 0) };
         for id in jobs {
             let Some(job) = state.jobs.get(&id).map(|job| &job.value) else { continue };
             let (of_task, tasks) = (gpu_ms(job), job.array().map_or(1, |(array, progress)| progress.unheld(array)));
@@ -129,7 +129,7 @@ impl<'a> Owed<'a> {
     fn lasts(&self, id: TenantId, tenant: &Tenant, used: &Amounts) -> bool {
         let guaranteed = tenant.policy.guaranteed.iter();
         let due: u64 = guaranteed.map(|(gpu_type, most)| u64::from(used.of_type(*gpu_type).min(*most))).sum();
-        self.work.get(&id).is_some_and(|work| *work > u128::from(due) * u128::from(LASTING_MS))
+        self.work.get(&id).is_some_and(|work| *work > u128::from(due) * u128::from(MIN_DEMAND_DURATION_MS))
     }
 
     /// What the others use. `None` if there are none, or if the job is within a guarantee itself. `is_promised`: GPUs
@@ -140,7 +140,7 @@ impl<'a> Owed<'a> {
         (tenant, shape): (TenantId, &Shape),
         planned: &BTreeMap<TenantId, Amounts>,
         is_promised: bool,
-    ) -> Option<Rivals<'_>> {
+    ) -> Option<CompetingTenants<'_>> {
         if self.tenants.is_empty() || shape.gpus() == 0 || is_owed(state, (tenant, shape), planned) {
             return None;
         }
@@ -150,23 +150,23 @@ impl<'a> Owed<'a> {
                 let gpus = used.of_type(*gpu_type);
                 let (due, wants) = (gpus.min(*guaranteed), self.wants.get(&id).copied().unwrap_or(0));
                 if !is_promised || wants >= due {
-                    uses.insert((id, *gpu_type), Uses { gpus, due, wants });
+                    uses.insert((id, *gpu_type), GuaranteeUse { gpus, due, wants });
                 }
             }
         }
-        (!uses.is_empty()).then(|| Rivals { above: &self.above, uses, free: BTreeMap::new() })
+        (!uses.is_empty()).then(|| CompetingTenants { above: &self.above, uses, free: BTreeMap::new() })
     }
 }
 
 /// GPU time in ms that one task takes. One that is not soon over counts as endless, since it can't be divided.
 fn gpu_ms(job: &Job) -> u128 {
-    let length_ms = job.spec.length_ms().filter(|length| *length <= LASTING_MS).unwrap_or(ENDLESS_MS);
+    let length_ms = job.spec.length_ms().filter(|length| *length <= MIN_DEMAND_DURATION_MS).unwrap_or(ENDLESS_MS);
     u128::from(job.spec.shape.gpus()) * u128::from(length_ms)
 }
 
 /// GPUs of one type that a tenant uses, and how many of these it may have again at once when jobs of it end.
 #[derive(Clone, Copy)]
-struct Uses {
+struct GuaranteeUse {
     gpus: u32,
     due: u32,
     /// What its waiting jobs ask for.
@@ -175,32 +175,32 @@ struct Uses {
 
 /// The tenants whose jobs go before one job, with what is left to them beside it.
 #[derive(Clone)]
-pub(crate) struct Rivals<'o> {
+pub(crate) struct CompetingTenants<'o> {
     above: &'o BTreeMap<TenantId, TenantId>,
-    uses: BTreeMap<(TenantId, GpuTypeId), Uses>,
+    uses: BTreeMap<(TenantId, GpuTypeId), GuaranteeUse>,
     /// GPUs that are free and kept for no job, by type: tasks that have just ended are followed by others there.
     pub free: BTreeMap<GpuTypeId, u32>,
 }
 
 /// What one part of the job takes from them.
-pub(crate) struct Taken {
+pub(crate) struct DisplacedGpus {
     gpu_type: GpuTypeId,
     /// GPUs on which the next jobs of each tenant can't follow its last ones.
     lost: BTreeMap<TenantId, u32>,
-    /// `Rivals::free` from then on.
+    /// `CompetingTenants::free` from then on.
     free: u32,
 }
 
-impl Rivals<'_> {
+impl CompetingTenants<'_> {
     /// What the job takes from them if it starts on a machine once these parts have ended there; `None` if that leaves
     /// them less than they are due. `free`: how many GPUs of the type, which has these slots, are free there now and
-    /// beside the job. A search asks this for each machine and time, so it copies no `Rivals`.
+    /// beside the job. A search asks this for each machine and time, so it copies no `CompetingTenants`.
     pub fn beside(
         &self,
         (gpu_type, slots): (GpuTypeId, u128),
-        ended: &[(u64, &Holding)],
+        ended: &[(u64, &Allocation)],
         (now, then): (u32, u32),
-    ) -> Option<Taken> {
+    ) -> Option<DisplacedGpus> {
         let mut lost: BTreeMap<TenantId, u32> = BTreeMap::new();
         for (_, holding) in ended {
             if let Some((tenant, _)) = self.key_of(holding, gpu_type) {
@@ -214,11 +214,11 @@ impl Rivals<'_> {
             uses.due.saturating_sub(uses.gpus.saturating_sub(lost)).min(uses.wants)
         });
         let lacks = lacks.fold(0, u32::saturating_add);
-        (lacks <= free).then_some(Taken { gpu_type, lost, free })
+        (lacks <= free).then_some(DisplacedGpus { gpu_type, lost, free })
     }
 
     /// The job has that part, and looks for another one.
-    pub fn take(&mut self, Taken { gpu_type, lost, free }: Taken) {
+    pub fn take(&mut self, DisplacedGpus { gpu_type, lost, free }: DisplacedGpus) {
         for (tenant, gpus) in lost {
             if let Some(uses) = self.uses.get_mut(&(tenant, gpu_type)) {
                 uses.gpus = uses.gpus.saturating_sub(gpus);
@@ -228,7 +228,7 @@ impl Rivals<'_> {
     }
 
     /// Which of these slots they can stay on if the job leaves so many to them: first those of the parts that end last.
-    pub fn stay(&self, gpu_type: GpuTypeId, mut holdings: Vec<(u64, &Holding)>, slots: u128, mut most: u32) -> u128 {
+    pub fn stay(&self, gpu_type: GpuTypeId, mut holdings: Vec<(u64, &Allocation)>, slots: u128, mut most: u32) -> u128 {
         holdings.sort_by_key(|(end, _)| Reverse(*end));
         let mut stay = 0;
         for (_, holding) in holdings.into_iter().filter(|(_, holding)| self.key_of(holding, gpu_type).is_some()) {
@@ -241,7 +241,7 @@ impl Rivals<'_> {
     }
 
     /// The rival that has this part, if any.
-    fn key_of(&self, holding: &Holding, gpu_type: GpuTypeId) -> Option<(TenantId, GpuTypeId)> {
+    fn key_of(&self, holding: &Allocation, gpu_type: GpuTypeId) -> Option<(TenantId, GpuTypeId)> {
         let key = (*self.above.get(&holding.tenant())?, gpu_type);
         self.uses.contains_key(&key).then_some(key)
     }

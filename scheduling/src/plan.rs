@@ -24,9 +24,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use statemachine::account::{Amounts, QuotaHit};
-use statemachine::command::{Place, PlacePart};
+use statemachine::command::{TaskPlacement, PlacementPart};
 use statemachine::fit;
-use statemachine::preemption::ARRAY_CLAIMS;
+use statemachine::preemption::MAX_ARRAY_CLAIMS;
 use statemachine::record::{Claim, Job, Task};
 use statemachine::selector::Selector;
 use statemachine::settings::OrderBy;
@@ -36,39 +36,39 @@ use statemachine::{GpuTypeId, JobId, NodeId, State, TaskKey, TenantId, Token};
 
 use crate::bottleneck::bottleneck;
 pub use crate::cache::Cache;
-use crate::cuts::Shelf;
+use crate::cuts::ShapeArena;
 pub use crate::cycle::Limits;
-use crate::cycle::{Ask, Cycle, Inside, Pool};
-use crate::earliest::{Start, earliest};
-use crate::holding::{ENDLESS_MS, lease_end_ms, runs_on};
+use crate::cycle::{PlacementKey, Cycle, ReservationScope, Pool};
+use crate::earliest::{FutureStart, earliest};
+use crate::holding::{ENDLESS_MS, lease_end_ms, runs_indefinitely};
 pub use crate::line::Memory;
 use crate::line::has_endless_below;
-use crate::order::{Known, Order, waiting_task};
+use crate::order::{OrderContext, Order, waiting_task};
 pub use crate::outcome::{Plan, PlannedStart};
-use crate::owed::{Owed, is_owed};
-use crate::precedence::{self, First, Kept};
-use crate::preempt::{self, Before, Open};
+use crate::owed::{GuaranteedDemand, is_owed};
+use crate::precedence::{self, HeadJob, HeadroomCause};
+use crate::preempt::{self, EarlierDecisions, PreemptibleLeases};
 use crate::reason::{Reason, is_never};
-use crate::seats::{Seats, is_seatless_still};
-use crate::selection::needs_of;
-use crate::unplaced::told_to;
+use crate::seats::{Candidates, is_still_unplaceable};
+use crate::selection::requirements_of;
+use crate::unplaced::reason_for_job;
 use crate::windows;
 
 /// Further planned starts of a pool for jobs of a higher priority than some without a time limit that wait in their tenant.
 /// These would take the GPUs that such a job needs for ever.
-const ABOVE_ENDLESS: u32 = 4;
+const MAX_STARTS_ABOVE_ENDLESS: u32 = 4;
 
 /// Machines are kept for starts within this time, in ms. For a later start they would idle too long.
-const AHEAD_MS: u64 = 24 * 3_600_000;
+const BACKFILL_HORIZON_MS: u64 = 24 * 3_600_000;
 
 /// Most tasks for which one cycle ends running jobs. The next cycle sees the effect.
-const PREEMPTS: usize = 16;
+const MAX_PREEMPTORS_PER_CYCLE: usize = 16;
 
 /// Plans one cycle. The machines in `unheard` have been silent for too long and get nothing new.
 ///
 /// The same arguments give the same plan, whatever the cache holds.
 pub fn plan(state: &State, cache: &mut Cache, limits: &Limits, unheard: &BTreeSet<NodeId>) -> Plan {
-    let shelf = Shelf::default();
+    let shelf = ShapeArena::default();
     Cycle::new(state, cache, &shelf, limits, unheard).run(limits, None).plan
 }
 
@@ -82,13 +82,13 @@ impl<'a> Cycle<'a> {
         let mut known: BTreeMap<&Shape, bool> = BTreeMap::new();
         let mut could_run = |spec: &'a JobSpec| {
             let look = || {
-                let reason = bottleneck(&self.machines, self.cache, &state.cut_of(spec));
+                let reason = bottleneck(&self.machines, self.cache, &state.smallest_layout(spec));
                 reason == Reason::Soon || reason.ends_with_time()
             };
             *known.entry(&spec.shape).or_insert_with(look)
         };
-        let known = Known { capacity, could_run: &mut could_run, memory: limits.memory.clone() };
-        let mut order = Order::knowing(state, from.clone(), known);
+        let known = OrderContext { capacity, could_run: &mut could_run, memory: limits.memory.clone() };
+        let mut order = Order::with_context(state, from.clone(), known);
         self.keep_for_returned();
         self.serve_claims(&mut order);
         self.keep_for_returning();
@@ -109,14 +109,14 @@ impl<'a> Cycle<'a> {
             let Some((mut key, job)) = front.map(still_waits).or_else(|| order.next_job()) else { break };
             if job.is_some_and(|job| job.array().is_some()) {
                 // The next one that this plan does not start yet.
-                let placed = self.coming_of(key.task.job).placed;
+                let placed = self.array_starts(key.task.job).placed;
                 key.task = state.task_to_start(key.task.job, placed).unwrap_or(key.task);
             }
-            let (kept, claimed) = (self.plan.planned_starts.len(), self.coming_of(key.task.job).claimed);
+            let (kept, claimed) = (self.plan.planned_starts.len(), self.array_starts(key.task.job).claimed);
             self.is_sure = is_again || order.has_let_go(key.tenant);
             self.steps += 1;
-            let takes = job.and_then(|job| self.look_at(key.task, job));
-            let coming = self.coming_of(key.task.job);
+            let takes = job.and_then(|job| self.try_start(key.task, job));
+            let coming = self.array_starts(key.task.job);
             if let Some(job) = job.filter(|_| takes.is_some() || coming.claimed > claimed) {
                 order.started(key, job, coming);
                 order.placed(key.tenant, &takes.unwrap_or_default());
@@ -138,17 +138,17 @@ impl<'a> Cycle<'a> {
 
     /// Starts the task if it has room, and returns what it takes. Every task in the order waits, so its own record is
     /// read only when it could be placed.
-    fn look_at(&mut self, task: TaskKey, job: &'a Job) -> Option<Amounts> {
+    fn try_start(&mut self, task: TaskKey, job: &'a Job) -> Option<Amounts> {
         let state = self.machines.state;
         let (tenant, spec) = (job.tenant, &job.spec);
         self.idling.take_if(|(first, _)| *first == task.job);
         let claimant = self.claimant(task, job)?;
-        self.machines.look_for(spec);
+        self.machines.set_job(spec);
         let sizes = self.sizes_of(task.job, job);
         // The largest shape that fits starts. Without room the job waits for the smallest.
         let (shape, larger) = sizes.split_last()?;
         if let Some(reason) = windows::not_yet(state, spec) {
-            let reason = self.hopeless_inside(spec, shape).unwrap_or_else(|| Arc::new(reason));
+            let reason = self.infeasibility_in_reservation(spec, shape).unwrap_or_else(|| Arc::new(reason));
             if reason.ends_with_time() && self.may_plan_start(job, shape) {
                 self.plan_start(task, job, shape);
             }
@@ -175,7 +175,7 @@ impl<'a> Cycle<'a> {
             if let Some(reason) = self.planned.hit_by_shape(state, tenant, size).or_else(of_types) {
                 return Some(Err(Arc::new(reason)));
             }
-            let failed = self.failed.get(&Ask::new(self.machines.inside(), size));
+            let failed = self.failed.get(&PlacementKey::new(self.machines.inside(), size));
             if let Some((_, reason)) = failed.filter(|(failed, _)| *failed <= bar) {
                 return Some(Err(reason.clone()));
             }
@@ -210,7 +210,7 @@ impl<'a> Cycle<'a> {
                 Some(takes)
             }
             Err(reason) => {
-                let making = reason.ends_for_room().then(|| self.make_room(claimant, job, shape)).flatten();
+                let making = reason.ends_for_room().then(|| self.try_preempt(claimant, job, shape)).flatten();
                 let reason = match making {
                     Some(made) => Arc::new(made),
                     None => {
@@ -219,9 +219,9 @@ impl<'a> Cycle<'a> {
                         } else if let Reason::Quota { hit, .. } = &*reason
                             && !leaves_too_little
                         {
-                            self.keep_allowance(task, job, shape, hit);
+                            self.reserve_quota(task, job, shape, hit);
                         }
-                        told_to(state, job, self.cuts.told(state, spec, reason))
+                        reason_for_job(state, job, self.cuts.reason_as_requested(state, spec, reason))
                     }
                 };
                 self.plan.reasons.push((task, reason));
@@ -243,36 +243,36 @@ impl<'a> Cycle<'a> {
         let start = self.plan.planned_starts.get(before);
         let may = start.is_none() && self.starts_per_pool > 0 && state.meta.settings.planning.order == OrderBy::Fair;
         let within = may.then(|| precedence::within(state, job, shape, &mut self.steps)).flatten();
-        let within = within.filter(|(at_ms, _)| *at_ms < state.meta.clock_ms.saturating_add(AHEAD_MS));
+        let within = within.filter(|(at_ms, _)| *at_ms < state.meta.clock_ms.saturating_add(BACKFILL_HORIZON_MS));
         let planned = self.planned.by_tenant();
-        let staying = || First::staying(state, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
+        let staying = || HeadJob::staying(state, (task, job, shape), start, planned).filter(|_| self.starts_per_pool > 0);
         // What this plan has started for the tenant may hold the spare GPUs.
         let started: u32 = planned.get(&job.tenant).map_or(0, |takes| takes.gpus.values().sum());
-        let beyond = |(at_ms, spare): (u64, u32)| First::beyond(task.job, (at_ms, spare.saturating_sub(started)));
+        let beyond = |(at_ms, spare): (u64, u32)| HeadJob::beyond(task.job, (at_ms, spare.saturating_sub(started)));
         if let Some(first) = within.map(beyond).or_else(staying) {
-            self.keep_within(job.tenant, Kept::InOrder, first);
+            self.keep_within(job.tenant, HeadroomCause::InOrder, first);
         }
     }
 
     /// Keeps room within the tenant's guarantee.
-    pub(crate) fn keep_within(&mut self, tenant: TenantId, kept: Kept, first: First) {
+    pub(crate) fn keep_within(&mut self, tenant: TenantId, kept: HeadroomCause, first: HeadJob) {
         self.plan.firsts.push(first.job);
         self.firsts.keep(tenant, kept, first);
     }
 
     /// The job of its tenant that this one would keep from being within the guarantee.
-    pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<First> {
+    pub(crate) fn first_before(&self, job: &Job, shape: &Shape) -> Option<HeadJob> {
         let state = self.machines.state;
-        let job_of = |first: &First| state.jobs.get(&first.job).map(|first| &first.value);
+        let job_of = |first: &HeadJob| state.jobs.get(&first.job).map(|first| &first.value);
         // An urgent job does not wait for the grace of another one's victims.
-        let stands_before = |first: &First| {
+        let stands_before = |first: &HeadJob| {
             !state.preempts_by_class(job) && job_of(first).is_some_and(|first| first.spec.priority >= job.spec.priority)
         };
-        let is_kept_from = |first: &First| {
+        let is_kept_from = |first: &HeadJob| {
             let is_itself = || job_of(first).is_some_and(|first| first.seq == job.seq);
             shape.gpus() > first.spare && !is_itself() && self.machines.room_until(&job.spec) > first.within_ms
         };
-        let before = self.firsts.of(job.tenant).filter(|(kept, first)| kept.is_by_order() || stands_before(first));
+        let before = self.firsts.for_tenant(job.tenant).filter(|(kept, first)| kept.is_by_order() || stands_before(first));
         before.map(|(_, first)| first).find(is_kept_from)
     }
 
@@ -282,7 +282,7 @@ impl<'a> Cycle<'a> {
         if job.array().is_none() || !self.machines.state.has_many_claims(task.job) {
             return (!self.machines.state.claims.contains(&task)).then_some(task);
         }
-        self.machines.state.task_to_start(task.job, self.coming_of(task.job).all())
+        self.machines.state.task_to_start(task.job, self.array_starts(task.job).all())
     }
 
     fn place(
@@ -291,7 +291,7 @@ impl<'a> Cycle<'a> {
         (spec, shape): (&'a JobSpec, &'a Shape),
         record: Option<&Task>,
         bar: u64,
-    ) -> Result<Place, Arc<Reason>> {
+    ) -> Result<TaskPlacement, Arc<Reason>> {
         let inside = self.machines.inside();
         self.cache.fleet.follow(&self.machines);
         let is_remembered = self.is_remembered(shape);
@@ -301,12 +301,12 @@ impl<'a> Cycle<'a> {
                 let looks = seats.refresh(&self.machines, self.cache);
                 (seats, looks, false)
             }
-            Entry::Vacant(_) if is_remembered && is_seatless_still(&self.machines, self.cache, shape) => {
+            Entry::Vacant(_) if is_remembered && is_still_unplaceable(&self.machines, self.cache, shape) => {
                 self.steps += self.few_looks(shape);
-                return Err(self.seatless((spec, shape), bar, Some(0)));
+                return Err(self.mark_unplaceable((spec, shape), bar, Some(0)));
             }
             Entry::Vacant(new) => {
-                let (seats, looks) = Seats::new(&self.machines, self.cache, shape, bar);
+                let (seats, looks) = Candidates::new(&self.machines, self.cache, shape, bar);
                 (new.insert(seats), looks, true)
             }
         };
@@ -320,10 +320,10 @@ impl<'a> Cycle<'a> {
             self.machines.part(&mut self.cache.choices, (id, node, &alloc), shape, gpu_type)
         };
         let full_from = picked.is_none().then_some(bar);
-        let parts: Option<Vec<PlacePart>> = picked.and_then(|nodes| nodes.into_iter().map(part).collect());
+        let parts: Option<Vec<PlacementPart>> = picked.and_then(|nodes| nodes.into_iter().map(part).collect());
         match parts {
-            Some(parts) => Ok(Place { task, attempt: next_attempt(record), parts }),
-            None => Err(self.seatless((spec, shape), bar, full_from)),
+            Some(parts) => Ok(TaskPlacement { task, attempt: next_attempt(record), parts }),
+            None => Err(self.mark_unplaceable((spec, shape), bar, full_from)),
         }
     }
 
@@ -351,7 +351,7 @@ impl<'a> Cycle<'a> {
                         task = state.task_to_start(task.job, coming.placed).unwrap_or(task);
                         coming.placed += 1;
                     }
-                    self.plan.places.push(Place { task, attempt: next_attempt(record), parts });
+                    self.plan.places.push(TaskPlacement { task, attempt: next_attempt(record), parts });
                 }
                 None => {
                     if is_array {
@@ -363,11 +363,11 @@ impl<'a> Cycle<'a> {
                     let (shape, before) = (spec.shape_of(claim.parts.len(), gpus), self.promised.by_tenant());
                     let first = shape
                         .filter(|_| gpus > 0)
-                        .and_then(|shape| First::clearing(state, (task.job, job, &shape), before));
+                        .and_then(|shape| HeadJob::clearing(state, (task.job, job, &shape), before));
                     let end_ms = |token: &Token| lease_end_ms(state, &state.leases.get(token)?.value);
                     let start_ms = claim.victims.iter().filter_map(end_ms).max().or(Some(state.meta.clock_ms));
                     if let Some(first) = first {
-                        self.firsts.keep(tenant, Kept::Claimed, First { start_ms, ..first });
+                        self.firsts.keep(tenant, HeadroomCause::Claimed, HeadJob { start_ms, ..first });
                     }
                     self.promised.add(state, tenant, &claim.parts);
                     let (start_ms, parts) = (state.meta.clock_ms, claim.parts.clone());
@@ -379,14 +379,14 @@ impl<'a> Cycle<'a> {
     }
 
     /// The parts that are kept for a task, if all of them are free.
-    fn free_parts(&self, task: TaskKey, claim: &Claim, spec: &JobSpec) -> Option<Vec<PlacePart>> {
+    fn free_parts(&self, task: TaskKey, claim: &Claim, spec: &JobSpec) -> Option<Vec<PlacementPart>> {
         let state = self.machines.state;
         let gpus = claim.parts.iter().map(|part| part.gpu_order.len()).sum();
         let shape = spec.shape_of(claim.parts.len(), gpus)?;
-        let part = |part: &PlacePart| {
+        let part = |part: &PlacementPart| {
             let node = &state.nodes.get(&part.node)?.value;
             let free = state.free_beside_claims(part.node, state.allocs.get(&part.node)?, task);
-            let part = PlacePart { epoch: node.epoch, ..part.clone() };
+            let part = PlacementPart { epoch: node.epoch, ..part.clone() };
             let may = self.machines.takes_lease_of(part.node, task) && state.may_use(spec, part.node).is_ok();
             let fits = may && fit::fit(node, &free, &shape, &part).is_ok();
             fits.then_some(part)
@@ -398,11 +398,11 @@ impl<'a> Cycle<'a> {
     }
 
     /// Ends running jobs for the task, if it may and that is enough, and returns the reason why it still waits.
-    fn make_room(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) -> Option<Reason> {
+    fn try_preempt(&mut self, task: TaskKey, job: &'a Job, shape: &'a Shape) -> Option<Reason> {
         let state = self.machines.state;
         let (tenant, spec) = (job.tenant, &job.spec);
-        let claimed = self.coming_of(task.job).claimed;
-        if !state.may_preempt(job) || self.plan.preempts.len() >= PREEMPTS || claimed >= ARRAY_CLAIMS {
+        let claimed = self.array_starts(task.job).claimed;
+        if !state.may_preempt(job) || self.plan.preempts.len() >= MAX_PREEMPTORS_PER_CYCLE || claimed >= MAX_ARRAY_CLAIMS {
             return None;
         }
         let length_ms = if state.reservations.is_empty() { None } else { spec.length_ms() };
@@ -411,17 +411,17 @@ impl<'a> Cycle<'a> {
         if self.hopeless.get(&equal).is_some_and(|highest| spec.priority <= *highest) {
             return None;
         }
-        let open = self.open.get_or_insert_with(|| Open::of(state, &mut self.steps));
+        let open = self.open.get_or_insert_with(|| PreemptibleLeases::new(state, &mut self.steps));
         self.plan.preempts_from = open.next_ms;
-        let before = Before { victims: &self.victims, coming: self.coming.by_tenant() };
+        let before = EarlierDecisions { victims: &self.victims, coming: self.coming.by_tenant() };
         let asked = (task, spec, shape);
-        let made = preempt::make_room(&self.machines, self.cache, (open, before), asked, &mut self.steps);
+        let made = preempt::choose_victims(&self.machines, self.cache, (open, before), asked, &mut self.steps);
         let Some(made) = made else {
             self.hopeless.insert(equal, spec.priority);
             return None;
         };
-        if let Some(first) = First::clearing(state, (task.job, job, shape), self.coming.by_tenant()) {
-            self.keep_within(tenant, Kept::Clearing, first);
+        if let Some(first) = HeadJob::clearing(state, (task.job, job, shape), self.coming.by_tenant()) {
+            self.keep_within(tenant, HeadroomCause::Clearing, first);
         }
         self.victims.extend(&made.victims);
         self.promised.add(state, tenant, &made.parts);
@@ -434,7 +434,7 @@ impl<'a> Cycle<'a> {
         if state.has_many_claims(task.job) {
             self.arrays.entry(task.job).or_default().claimed += 1;
         }
-        Some(Reason::Preempting { needs: needs_of(state, shape, self.cache.fleet.allowed(shape)), victims })
+        Some(Reason::Preempting { needs: requirements_of(state, shape, self.cache.fleet.allowed(shape)), victims })
     }
 
     /// Until when the room that jobs make for this one is taken. Of urgent jobs no end is assumed, since others follow them;
@@ -457,7 +457,7 @@ impl<'a> Cycle<'a> {
         let is_beside = tries.owed.is_some_and(|first| first != job.tenant);
         let most = self.starts_per_pool.saturating_add(u32::from(is_beside));
         let made = tries.made;
-        let may_be_more = self.starts_per_pool > 0 && made < most.saturating_add(ABOVE_ENDLESS);
+        let may_be_more = self.starts_per_pool > 0 && made < most.saturating_add(MAX_STARTS_ABOVE_ENDLESS);
         self.is_sure || tries.may_succeed(shape) && (made < most || may_be_more && self.is_above_endless(job))
     }
 
@@ -479,7 +479,7 @@ impl<'a> Cycle<'a> {
                 if tries.owed.is_none() && is_owed(state, (job.tenant, shape), self.planned.by_tenant()) {
                     tries.owed = Some(job.tenant);
                 }
-                let takes = state.amounts_of(start.parts.iter().map(PlacePart::takes));
+                let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
                 let of_job = (job.tenant, &takes);
                 self.allowances.keep(state, of_job, start.start_ms, &self.planned, &mut self.steps);
                 self.plan.planned_starts.push(start);
@@ -495,18 +495,18 @@ impl<'a> Cycle<'a> {
     }
 
     /// Keeps room under its tenant's limit for a job that this holds back, from the time on at which it can start.
-    fn keep_allowance(&mut self, task: TaskKey, job: &Job, shape: &Shape, hit: &QuotaHit) {
+    fn reserve_quota(&mut self, task: TaskKey, job: &Job, shape: &Shape, hit: &QuotaHit) {
         // No job passes one that asks for the least. The optimistic estimate lets all that runs end.
         if hit.asks < 2 || is_never(hit) || self.machines.hasty || !self.allowances.is_first(hit.tenant) {
             return;
         }
         let state = self.machines.state;
         let Some(start) = self.find_start((task.job, job), (shape, 0), true) else { return };
-        let takes = state.amounts_of(start.parts.iter().map(PlacePart::takes));
+        let takes = state.amounts_of(start.parts.iter().map(PlacementPart::takes));
         let of_job = (job.tenant, &takes);
         let within_ms = self.allowances.within_ms(state, of_job, &self.planned, &mut self.steps);
         let Some(within_ms) = within_ms else { return };
-        let start = Start { at_ms: start.at_ms.max(within_ms), ..start };
+        let start = FutureStart { at_ms: start.at_ms.max(within_ms), ..start };
         if is_kept(state, job, &start) {
             self.allowances.keep(state, of_job, start.at_ms, &self.planned, &mut self.steps);
         }
@@ -518,7 +518,7 @@ impl<'a> Cycle<'a> {
             return;
         }
         let Some(at_ms) = self.licenses.free_from(&self.machines, &job.spec, &mut self.steps) else { return };
-        if is_kept(self.machines.state, job, &Start { at_ms, parts: Vec::new() }) {
+        if is_kept(self.machines.state, job, &FutureStart { at_ms, parts: Vec::new() }) {
             self.licenses.keep(&self.machines, (task.job, &job.spec), (at_ms, true));
         }
     }
@@ -535,7 +535,7 @@ impl<'a> Cycle<'a> {
         let state = self.machines.state;
         let by_limits = self.find_start((task.job, job), (shape, 0), is_planned);
         let by_ms = by_limits.as_ref().map_or(u64::MAX, |start| start.at_ms);
-        let sooner = is_planned.then(|| self.start_by_clearing((task, job), shape, by_ms)).flatten();
+        let sooner = is_planned.then(|| self.start_by_deferred_preemption((task, job), shape, by_ms)).flatten();
         let Some((start, victims)) = sooner.or(by_limits.map(|start| (start, Vec::new()))) else { return Err(None) };
         if is_planned && !is_kept(state, job, &start) {
             return Err(Some(start.at_ms));
@@ -555,14 +555,14 @@ impl<'a> Cycle<'a> {
         (id, job): (JobId, &Job),
         (shape, from_ms): (&Shape, u64),
         is_planned: bool,
-    ) -> Option<Start> {
+    ) -> Option<FutureStart> {
         let (state, spec) = (self.machines.state, &job.spec);
         let from_ms = from_ms.max(self.licenses.free_from(&self.machines, spec, &mut self.steps)?);
         let from_ms = self.first_before(job, shape).map_or(from_ms, |first| from_ms.max(first.within_ms));
-        self.machines.look_for(spec);
-        self.machines.look_from(from_ms);
+        self.machines.set_job(spec);
+        self.machines.set_earliest_start(from_ms);
         let room_ms = self.machines.room_ms(spec);
-        let owed = self.owed.get_or_insert_with(|| Owed::of(state));
+        let owed = self.owed.get_or_insert_with(|| GuaranteedDemand::new(state));
         owed.follow(&self.plan);
         // The optimistic estimate lets all that runs end.
         let is_hasty = self.machines.hasty;
@@ -582,23 +582,23 @@ impl<'a> Cycle<'a> {
 /// Whether machines are kept for a start: if it is less than a day away. For an aged job also if it is later, or if it
 /// is behind jobs without a time limit that have run for less than a day: a job that has run for long will run for
 /// long.
-pub(crate) fn is_kept(state: &State, job: &Job, start: &Start) -> bool {
+pub(crate) fn is_kept(state: &State, job: &Job, start: &FutureStart) -> bool {
     let aged_after_ms = state.meta.settings.planning.aged_after_ms;
     let now_ms = state.meta.clock_ms;
     if aged_after_ms == 0 || state.in_line_ms(job) < aged_after_ms {
-        return start.at_ms < now_ms.saturating_add(AHEAD_MS);
+        return start.at_ms < now_ms.saturating_add(BACKFILL_HORIZON_MS);
     }
-    let is_old = |token: &Token| state.leases.get(token).is_some_and(|lease| runs_on(state, &lease.value));
-    let holds = |part: &PlacePart| state.allocs.get(&part.node).is_some_and(|alloc| alloc.leases.iter().any(is_old));
+    let is_old = |token: &Token| state.leases.get(token).is_some_and(|lease| runs_indefinitely(state, &lease.value));
+    let holds = |part: &PlacementPart| state.allocs.get(&part.node).is_some_and(|alloc| alloc.leases.iter().any(is_old));
     // A job that takes turns gets no planned start if its time is unknown: the machines would idle.
     start.at_ms < ENDLESS_MS || !state.takes_turns(job) && !start.parts.iter().any(holds)
 }
 
-fn pool_of(inside: Inside, shape: &Shape) -> Pool {
+fn pool_of(inside: ReservationScope, shape: &Shape) -> Pool {
     let mut types = shape.gpu_types.to_vec();
     types.sort_unstable();
     // An account that some machine lacks makes no pool of its own: each user of such a machine would have one.
-    let machines = shape.machines.as_deref().map(Selector::asked).filter(|asked| *asked != Selector::default());
+    let machines = shape.machines.as_deref().map(Selector::user_specified).filter(|asked| *asked != Selector::default());
     (inside, shape.gpus_per_node() == 0, types, machines)
 }
 

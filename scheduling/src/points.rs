@@ -5,7 +5,7 @@ use crate::choose::subsets;
 use crate::links::{Links, Mask, slots};
 
 /// Largest machine whose sets are compared (12,870 at most).
-pub const MOST_GPUS: usize = 16;
+pub const MAX_SCORED_GPUS: usize = 16;
 
 /// For a pair that is joined by NVLink.
 const NVLINK: i32 = 50;
@@ -26,9 +26,9 @@ fn of_pair(links: &Links, a: u8, b: u8) -> i32 {
 }
 
 /// The set of `gpus` free slots with the most points, the first in PCI order among equals. `None` if fewer are free,
-/// and on machines of more than `MOST_GPUS`.
+/// and on machines of more than `MAX_SCORED_GPUS`.
 pub fn choose_by_points(links: &Links, free: Mask, gpus: u32) -> Option<(Mask, i32)> {
-    if links.gpus() > MOST_GPUS || gpus == 0 {
+    if links.gpus() > MAX_SCORED_GPUS || gpus == 0 {
         return None;
     }
     let scored = subsets(free & links.all(), gpus).into_iter().map(|set| (set, points(links, set)));

@@ -19,11 +19,11 @@ use crate::outcome::PlannedStart;
 use crate::quota::used;
 
 /// How long a machine that failed under a job is expected back, in ms: the time of a slow reboot.
-const REBOOT_MS: u64 = 1_800_000;
+const REBOOT_TIMEOUT_MS: u64 = 1_800_000;
 
 /// Why room is kept for a job. A tenant has one such job for each.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kept {
+pub(crate) enum HeadroomCause {
     /// It is the tenant's first job that found no room.
     InOrder,
     /// This plan ends others for it.
@@ -36,7 +36,7 @@ pub(crate) enum Kept {
     Returned,
 }
 
-impl Kept {
+impl HeadroomCause {
     /// The others are found before the order is known.
     pub(crate) fn is_by_order(self) -> bool {
         self <= Self::Clearing
@@ -45,27 +45,27 @@ impl Kept {
 
 /// The jobs for which a cycle keeps room.
 #[derive(Default)]
-pub(crate) struct Firsts {
-    kept: BTreeMap<(TenantId, Kept), First>,
+pub(crate) struct GuaranteeHeadroom {
+    kept: BTreeMap<(TenantId, HeadroomCause), HeadJob>,
     /// Tenants of which a job has found no room.
     passed: BTreeSet<TenantId>,
 }
 
-impl Firsts {
+impl GuaranteeHeadroom {
     /// True for the first call about a tenant.
     pub(crate) fn is_first(&mut self, tenant: TenantId) -> bool {
         self.passed.insert(tenant)
     }
 
     /// Of two jobs with the same cause the one counts that leaves less.
-    pub(crate) fn keep(&mut self, tenant: TenantId, kept: Kept, first: First) {
+    pub(crate) fn keep(&mut self, tenant: TenantId, kept: HeadroomCause, first: HeadJob) {
         let known = self.kept.entry((tenant, kept)).or_insert(first);
         if first.spare < known.spare {
             *known = first;
         }
     }
 
-    pub(crate) fn of(&self, tenant: TenantId) -> impl Iterator<Item = (Kept, First)> {
+    pub(crate) fn for_tenant(&self, tenant: TenantId) -> impl Iterator<Item = (HeadroomCause, HeadJob)> {
         self.kept.range(Self::all_of(tenant)).map(|((_, kept), first)| (*kept, *first))
     }
 
@@ -76,14 +76,14 @@ impl Firsts {
         }
     }
 
-    fn all_of(tenant: TenantId) -> RangeInclusive<(TenantId, Kept)> {
-        (tenant, Kept::InOrder)..=(tenant, Kept::Returned)
+    fn all_of(tenant: TenantId) -> RangeInclusive<(TenantId, HeadroomCause)> {
+        (tenant, HeadroomCause::InOrder)..=(tenant, HeadroomCause::Returned)
     }
 }
 
 /// The job for which a tenant's others wait.
 #[derive(Clone, Copy)]
-pub(crate) struct First {
+pub(crate) struct HeadJob {
     pub job: JobId,
     /// Cluster time from which it needs its room within the guarantee.
     pub within_ms: u64,
@@ -93,7 +93,7 @@ pub(crate) struct First {
     pub spare: u32,
 }
 
-impl First {
+impl HeadJob {
     /// For a job that is not within the guarantee before this time, and leaves so many GPUs of it then.
     pub(crate) fn beyond(job: JobId, (within_ms, spare): (u64, u32)) -> Self {
         Self { job, within_ms, start_ms: Some(within_ms), spare }
@@ -188,7 +188,7 @@ fn spare(
 /// Until when a machine is expected back that failed under the task's last attempt.
 fn back_ms(state: &State, task: TaskKey) -> Option<u64> {
     let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
-    let left_ms = REBOOT_MS.checked_sub(state.meta.real_ms().saturating_sub(last.ended_ms))?;
+    let left_ms = REBOOT_TIMEOUT_MS.checked_sub(state.meta.real_ms().saturating_sub(last.ended_ms))?;
     Some(state.meta.clock_ms.saturating_add(left_ms))
 }
 

@@ -7,36 +7,36 @@
 //! and leaves its tenant with less than is guaranteed.
 //!
 //! A task on one machine gets the set of victims that loses least on any machine: by branch and bound, for up to
-//! `SEARCH` sets a machine, then any set without a needless victim. A gang takes machines one by one, each with the
-//! least added loss, and then spares needless victims, the costliest first. A gang that must be in one domain is tried
-//! in each, and takes the cheapest.
+//! `MAX_VICTIM_SETS` sets a machine, then any set without a needless victim. A gang takes machines one by one, each
+//! with the least added loss, and then spares needless victims, the costliest first. A gang that must be in one domain
+//! is tried in each, and takes the cheapest.
 
 use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::Amounts;
-use statemachine::command::{PlacePart, Preempt};
+use statemachine::command::{PlacementPart, Preempt};
 use statemachine::domain::Path;
 use statemachine::fit;
-use statemachine::preemption::{Headroom, Reach, Rights};
+use statemachine::preemption::{Headroom, Reach, PreemptionRights};
 use statemachine::record::{Alloc, Lease, Node, NodeAdmin, PartState};
 use statemachine::spec::{JobSpec, Shape};
 use statemachine::{GpuTypeId, NodeId, State, TaskKey, TenantId, Token};
 
 use crate::cache::Cache;
-use crate::chosen::Chosen;
-use crate::domains::{along, domain_for};
+use crate::chosen::AllowedNodes;
+use crate::domains::{rank_order_key, domain_for};
 use crate::fleet::Fleet;
 use crate::machines::Machines;
 use crate::quota::has_guarantees;
-use crate::seats::has_seat;
+use crate::seats::is_candidate;
 
 /// Most sets of victims that are tried on a machine.
-const SEARCH: u32 = 2_048;
+const MAX_VICTIM_SETS: u32 = 2_048;
 /// Most tries with other victims, if those found would together take a tenant below its guarantee.
-const TRIES: usize = 4;
+const MAX_TRIES: usize = 4;
 /// Most victims of one task; `apply` accepts a few more.
-const VICTIMS: usize = 1_000;
+const MAX_VICTIMS: usize = 1_000;
 
 /// The work that is lost with a set of leases; less is better.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,9 +47,9 @@ struct Cost {
 }
 
 impl Cost {
-    const MOST: Cost = Cost { gpu_ms: u64::MAX, core_ms: u64::MAX, leases: u64::MAX };
+    const MAX: Cost = Cost { gpu_ms: u64::MAX, core_ms: u64::MAX, leases: u64::MAX };
 
-    fn of(state: &State, lease: &Lease) -> Self {
+    fn for_lease(state: &State, lease: &Lease) -> Self {
         let loss = state.loss(lease);
         Self { gpu_ms: loss.gpu_ms, core_ms: loss.core_ms, leases: 1 }
     }
@@ -65,7 +65,7 @@ impl Cost {
 
 /// Leases that may be ended for some task, found once a cycle.
 #[derive(Debug, Default)]
-pub(crate) struct Open {
+pub(crate) struct PreemptibleLeases {
     all: Vec<Token>,
     by_node: BTreeMap<NodeId, Vec<Token>>,
     /// The lowest priority of those in preemptible classes.
@@ -82,8 +82,8 @@ pub(crate) struct Open {
     most: RefCell<BTreeMap<NodeId, u128>>,
 }
 
-impl Open {
-    pub(crate) fn of(state: &State, steps: &mut u64) -> Self {
+impl PreemptibleLeases {
+    pub(crate) fn new(state: &State, steps: &mut u64) -> Self {
         let guarantees = has_guarantees(state);
         let mut open = Self { guarantees, ..Self::default() };
         for (token, lease) in state.leases.iter() {
@@ -94,7 +94,7 @@ impl Open {
             if lease.verdict.is_some() || !(by_class || open.guarantees) {
                 continue;
             }
-            let (turn_ends_ms, makes_room) = (state.turn_ends_ms(lease), state.may_make_room(lease).is_ok());
+            let (turn_ends_ms, makes_room) = (state.turn_ends_ms(lease), state.may_be_preempted(lease).is_ok());
             let turn_ended = turn_ends_ms.is_some_and(|ends_ms| ends_ms <= state.meta.clock_ms);
             let protected_until_ms = if makes_room { None } else { state.protected_until_ms(lease) };
             let opens_ms = protected_until_ms.into_iter().chain(turn_ends_ms.filter(|_| !turn_ended));
@@ -141,7 +141,7 @@ impl Open {
 }
 
 /// What this cycle has done for earlier tasks.
-pub(crate) struct Before<'a> {
+pub(crate) struct EarlierDecisions<'a> {
     /// The leases that end for them.
     pub victims: &'a BTreeSet<Token>,
     /// What they get, by tenant.
@@ -149,9 +149,9 @@ pub(crate) struct Before<'a> {
 }
 
 /// The search for one task, with GPUs of one type.
-struct Search<'a, 'b> {
+struct VictimSearch<'a, 'b> {
     machines: &'a Machines<'b>,
-    open: &'a Open,
+    open: &'a PreemptibleLeases,
     /// Victims for earlier tasks of this cycle.
     spoken_for: &'a BTreeSet<Token>,
     task: TaskKey,
@@ -159,7 +159,7 @@ struct Search<'a, 'b> {
     gpu_type: Option<GpuTypeId>,
     /// When the task would end if it started now. No reservation may begin on its machine before.
     until_ms: u64,
-    rights: Rights<'a>,
+    rights: PreemptionRights<'a>,
     headroom: Headroom<'a>,
     /// Leases that are not ended, beside those that are protected.
     spared: BTreeSet<Token>,
@@ -167,7 +167,7 @@ struct Search<'a, 'b> {
 }
 
 /// The cheapest set of victims on one machine.
-struct Found {
+struct VictimSet {
     node: NodeId,
     victims: Vec<Token>,
     cost: Cost,
@@ -175,10 +175,10 @@ struct Found {
 
 /// The cheapest victims for a task without room, and the parts that it gets. `None` if no lease may be ended, no set is
 /// enough, or draining leases make room already.
-pub(crate) fn make_room(
+pub(crate) fn choose_victims(
     machines: &Machines<'_>,
     cache: &mut Cache,
-    (open, before): (&Open, Before<'_>),
+    (open, before): (&PreemptibleLeases, EarlierDecisions<'_>),
     (task, spec, shape): (TaskKey, &JobSpec, &Shape),
     steps: &mut u64,
 ) -> Option<Preempt> {
@@ -191,13 +191,13 @@ pub(crate) fn make_room(
     let mut best: Option<(Cost, Preempt)> = None;
     for gpu_type in types_of(&cache.fleet, shape) {
         let asks = asks(shape, gpu_type);
-        let Some(mut rights) = Rights::new(state, task, &asks, before.coming) else { continue };
+        let Some(mut rights) = PreemptionRights::new(state, task, &asks, before.coming) else { continue };
         before.victims.iter().for_each(|token| rights.count(*token));
         let (spared, cost) = (BTreeSet::new(), BTreeMap::new());
         let leaving = before.victims.iter().copied();
         let headroom = Headroom::new(state, task, before.coming, leaving);
         let until_ms = machines.room_until(spec);
-        let mut search = Search {
+        let mut search = VictimSearch {
             machines,
             open,
             spoken_for: before.victims,
@@ -235,7 +235,7 @@ pub(crate) fn asks(shape: &Shape, gpu_type: Option<GpuTypeId>) -> Amounts {
     Amounts { gpus: gpu_type.map(|gpu_type| (gpu_type, shape.gpus())).into_iter().collect(), ..Amounts::default() }
 }
 
-impl Search<'_, '_> {
+impl VictimSearch<'_, '_> {
     fn run(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Cost, Preempt)> {
         let found = self.reaching(Reach::Surplus, cache, steps);
         if found.is_some() || !self.rights.takes_borrowed() {
@@ -255,11 +255,11 @@ impl Search<'_, '_> {
         if !self.may_end_any(steps) {
             return None;
         }
-        for _ in 0..TRIES {
+        for _ in 0..MAX_TRIES {
             let found = if self.shape.nodes == 1 { self.one(cache, steps) } else { self.gang(cache, steps) }?;
             match self.protected_among(&found) {
                 Some(victim) => self.spared.insert(victim),
-                None => return self.told(cache, found),
+                None => return self.build_result(cache, found),
             };
         }
         None
@@ -277,9 +277,9 @@ impl Search<'_, '_> {
 
     /// The machine where the least is lost.
     fn one(&mut self, cache: &mut Cache, steps: &mut u64) -> Option<(Vec<NodeId>, Vec<Token>)> {
-        let mut best: Option<Found> = None;
+        let mut best: Option<VictimSet> = None;
         for node in self.nodes(&mut cache.fleet, steps) {
-            let bound = best.as_ref().map_or(Cost::MOST, |found| found.cost);
+            let bound = best.as_ref().map_or(Cost::MAX, |found| found.cost);
             if let Some(found) = self.on_node(cache, node, bound, steps) {
                 best = Some(found);
             }
@@ -294,11 +294,11 @@ impl Search<'_, '_> {
         if nodes.len() < usize::from(self.shape.nodes) {
             return None;
         }
-        let mut by_domain: BTreeMap<Path<'_>, Vec<Found>> = BTreeMap::new();
+        let mut by_domain: BTreeMap<Path<'_>, Vec<VictimSet>> = BTreeMap::new();
         for id in nodes {
             let domain = state.nodes.get(&id).and_then(|node| domain_for(&node.value, self.shape));
             let Some(domain) = domain else { continue };
-            if let Some(found) = self.on_node(cache, id, Cost::MOST, steps) {
+            if let Some(found) = self.on_node(cache, id, Cost::MAX, steps) {
                 by_domain.entry(domain).or_default().push(found);
             }
         }
@@ -313,12 +313,12 @@ impl Search<'_, '_> {
     fn gang_among(
         &self,
         cache: &mut Cache,
-        mut left: Vec<Found>,
+        mut left: Vec<VictimSet>,
         steps: &mut u64,
     ) -> Option<(Vec<NodeId>, Vec<Token>)> {
         let (mut nodes, mut victims) = (Vec::new(), BTreeSet::new());
         while nodes.len() < usize::from(self.shape.nodes) {
-            let added = |found: &Found| {
+            let added = |found: &VictimSet| {
                 let more = found.victims.iter().filter(|token| !victims.contains(*token));
                 more.fold(Cost::default(), |sum, token| sum.plus(self.cost[token]))
             };
@@ -328,7 +328,7 @@ impl Search<'_, '_> {
             nodes.push(found.node);
             victims.extend(found.victims);
         }
-        nodes.sort_by_key(|id| along(self.machines.state, *id));
+        nodes.sort_by_key(|id| rank_order_key(self.machines.state, *id));
         let mut kept: Vec<Token> = victims.into_iter().collect();
         kept.sort_by_key(|token| std::cmp::Reverse((self.cost[token], *token)));
         for token in kept.clone() {
@@ -353,7 +353,7 @@ impl Search<'_, '_> {
                 && self.shape.allows(node)
         };
         let chosen = fleet.chosen_by(self.shape);
-        let Some(few) = chosen.as_ref().and_then(Chosen::few) else {
+        let Some(few) = chosen.as_ref().and_then(AllowedNodes::allow_list) else {
             *steps += nodes.len() as u64 / 8;
             return nodes.iter().filter(|(id, node)| is_usable(**id, &node.value)).map(|(id, _)| *id).collect();
         };
@@ -363,10 +363,10 @@ impl Search<'_, '_> {
     }
 
     /// The cheapest set of victims there, if it costs less than `bound`.
-    fn on_node(&mut self, cache: &mut Cache, node: NodeId, bound: Cost, steps: &mut u64) -> Option<Found> {
+    fn on_node(&mut self, cache: &mut Cache, node: NodeId, bound: Cost, steps: &mut u64) -> Option<VictimSet> {
         *steps += 1;
         if self.fits(cache, node, &[]) {
-            return (Cost::default() < bound).then_some(Found { node, victims: Vec::new(), cost: Cost::default() });
+            return (Cost::default() < bound).then_some(VictimSet { node, victims: Vec::new(), cost: Cost::default() });
         }
         let mut able = self.able_on(node, steps);
         if able.is_empty() {
@@ -382,13 +382,13 @@ impl Search<'_, '_> {
         let mut looks = 0;
         let mut best = self.greedy(cache, node, &able, &mut looks);
         let mut cost = self.cost_of(&best);
-        let mut walk = Walk { able: &able, costs: &costs, chosen: Vec::new(), looks };
+        let mut walk = BranchAndBound { able: &able, costs: &costs, chosen: Vec::new(), looks };
         if cost > bound {
             (cost, best) = (bound, Vec::new());
         }
         self.walk(cache, node, &mut walk, 0, Cost::default(), (&mut cost, &mut best));
         *steps += u64::from(walk.looks);
-        (!best.is_empty() && cost < bound).then_some(Found { node, victims: best, cost })
+        (!best.is_empty() && cost < bound).then_some(VictimSet { node, victims: best, cost })
     }
 
     /// The machine would have enough healthy GPUs of the type if every lease ended that may be ended.
@@ -407,7 +407,7 @@ impl Search<'_, '_> {
         let able: Vec<Token> = open.iter().copied().filter(|token| self.may_end(*token)).collect();
         for token in &able {
             if let Some(lease) = state.leases.get(token) {
-                self.cost.entry(*token).or_insert_with(|| Cost::of(state, &lease.value));
+                self.cost.entry(*token).or_insert_with(|| Cost::for_lease(state, &lease.value));
             }
         }
         able
@@ -438,7 +438,7 @@ impl Search<'_, '_> {
         &self,
         cache: &mut Cache,
         node: NodeId,
-        walk: &mut Walk<'_>,
+        walk: &mut BranchAndBound<'_>,
         at: usize,
         cost: Cost,
         best: (&mut Cost, &mut Vec<Token>),
@@ -446,7 +446,7 @@ impl Search<'_, '_> {
         for next in at..walk.able.len() {
             let more = cost.plus(walk.costs[next]);
             // The others cost no less.
-            if more >= *best.0 || walk.looks >= SEARCH {
+            if more >= *best.0 || walk.looks >= MAX_VICTIM_SETS {
                 return;
             }
             walk.looks += 1;
@@ -482,7 +482,7 @@ impl Search<'_, '_> {
 
     fn fits_in(&self, cache: &mut Cache, id: NodeId, alloc: &Alloc) -> bool {
         let Some(node) = self.machines.state.nodes.get(&id) else { return false };
-        has_seat(self.machines, cache, (self.shape, self.gpu_type), (&node.value, alloc))
+        is_candidate(self.machines, cache, (self.shape, self.gpu_type), (&node.value, alloc))
     }
 
     /// What is free on the machine then, less what this cycle gave to other tasks. `None` if that has too few GPUs.
@@ -510,19 +510,19 @@ impl Search<'_, '_> {
         })
     }
 
-    fn told(&self, cache: &mut Cache, (nodes, victims): (Vec<NodeId>, Vec<Token>)) -> Option<(Cost, Preempt)> {
-        if victims.len() > VICTIMS {
+    fn build_result(&self, cache: &mut Cache, (nodes, victims): (Vec<NodeId>, Vec<Token>)) -> Option<(Cost, Preempt)> {
+        if victims.len() > MAX_VICTIMS {
             return None;
         }
-        let part = |id: &NodeId| -> Option<PlacePart> {
+        let part = |id: &NodeId| -> Option<PlacementPart> {
             let node = &self.machines.state.nodes.get(id)?.value;
             let alloc = self.room(*id, &victims)?;
             self.machines.part(&mut cache.choices, (*id, node, &alloc), self.shape, self.gpu_type)
         };
-        let parts: Option<Vec<PlacePart>> = nodes.iter().map(part).collect();
+        let parts: Option<Vec<PlacementPart>> = nodes.iter().map(part).collect();
         let cost = self.cost_of(&victims);
         let parts = parts?;
-        let amounts = self.machines.state.amounts_of(parts.iter().map(PlacePart::takes));
+        let amounts = self.machines.state.amounts_of(parts.iter().map(PlacementPart::takes));
         if self.headroom.hit(&amounts, &victims).is_some() {
             return None;
         }
@@ -530,7 +530,7 @@ impl Search<'_, '_> {
     }
 }
 
-struct Walk<'a> {
+struct BranchAndBound<'a> {
     able: &'a [Token],
     costs: &'a [Cost],
     chosen: Vec<Token>,

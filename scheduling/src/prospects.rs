@@ -14,19 +14,19 @@ use crate::machines::Machines;
 
 /// By the accepted types of GPUs; none = any. Then by the number of GPUs.
 #[derive(Default)]
-pub(crate) struct Prospects(BTreeMap<Vec<GpuTypeId>, Vec<Prospect>>);
+pub(crate) struct GpuAvailability(BTreeMap<Vec<GpuTypeId>, Vec<AvailableNodes>>);
 
 /// The machines in service that can have so many GPUs, with the cluster time from which they can.
 #[derive(Clone, Default)]
-struct Prospect {
+struct AvailableNodes {
     machines: Vec<(u64, NodeId)>,
     is_sorted: bool,
 }
 
-impl Prospects {
+impl GpuAvailability {
     /// The machines that can have the shape's GPUs, the earliest first, and of equals the oldest. `few`: the job may use no
     /// others. Adds the cost to `steps`.
-    pub fn of(
+    pub fn for_shape(
         &mut self,
         machines: &Machines<'_>,
         shape: &Shape,
@@ -66,8 +66,8 @@ fn is_in_service(machines: &Machines<'_>, id: NodeId, node: &Node) -> bool {
     node.admin == NodeAdmin::Ready && !machines.unheard.contains(&id)
 }
 
-fn of_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<Prospect> {
-    let mut by_count: Vec<Prospect> = Vec::new();
+fn of_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<AvailableNodes> {
+    let mut by_count: Vec<AvailableNodes> = Vec::new();
     for (id, node) in machines.state.nodes.iter() {
         if !is_in_service(machines, *id, &node.value) {
             continue;
@@ -75,7 +75,7 @@ fn of_types(machines: &Machines<'_>, types: &[GpuTypeId]) -> Vec<Prospect> {
         let mut known = 0;
         for (time, gpus) in free_at(machines, *id, &node.value, types) {
             if by_count.len() <= gpus {
-                by_count.resize(gpus + 1, Prospect::default());
+                by_count.resize(gpus + 1, AvailableNodes::default());
             }
             by_count[known..=gpus].iter_mut().for_each(|prospect| prospect.machines.push((time, *id)));
             known = gpus + 1;

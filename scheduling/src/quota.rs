@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::{Amounts, QuotaHit, Resource, Tenant};
-use statemachine::command::PlacePart;
+use statemachine::command::PlacementPart;
 use statemachine::fit;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, State, TenantId};
@@ -13,16 +13,16 @@ use crate::reason::{Reason, is_never};
 
 /// What the placements of one cycle take, by tenant. The state does not have it yet.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Planned(BTreeMap<TenantId, Amounts>);
+pub(crate) struct PlannedUsage(BTreeMap<TenantId, Amounts>);
 
-impl Planned {
+impl PlannedUsage {
     pub fn by_tenant(&self) -> &BTreeMap<TenantId, Amounts> {
         &self.0
     }
 
     /// Counts a placement for its tenant and those above, and returns what it takes.
-    pub fn add(&mut self, state: &State, tenant: TenantId, parts: &[PlacePart]) -> Amounts {
-        let amounts = state.amounts_of(parts.iter().map(PlacePart::takes));
+    pub fn add(&mut self, state: &State, tenant: TenantId, parts: &[PlacementPart]) -> Amounts {
+        let amounts = state.amounts_of(parts.iter().map(PlacementPart::takes));
         for (id, _) in state.tenant_chain(tenant) {
             self.0.entry(id).or_default().add(&amounts);
         }
@@ -30,11 +30,11 @@ impl Planned {
     }
 
     /// The limit that these parts would exceed.
-    pub fn hit_by(&self, state: &State, tenant: TenantId, parts: &[PlacePart]) -> Option<Reason> {
+    pub fn hit_by(&self, state: &State, tenant: TenantId, parts: &[PlacementPart]) -> Option<Reason> {
         if !is_bounded(state, tenant) {
             return None;
         }
-        let asks = state.amounts_of(parts.iter().map(PlacePart::takes));
+        let asks = state.amounts_of(parts.iter().map(PlacementPart::takes));
         state.quota_hit(tenant, &asks, &self.0).map(|hit| reason(state, hit))
     }
 
@@ -95,8 +95,8 @@ impl Planned {
     }
 
     /// `None` if one of these ways to run is within all limits. Of the limits one that time lifts, if there is one.
-    fn hit_by_all(&self, state: &State, tenant: TenantId, ways: impl Iterator<Item = Way>) -> Option<Reason> {
-        let hit = |(gpu_type, gpus, cores, mem_mib): Way| {
+    fn hit_by_all(&self, state: &State, tenant: TenantId, ways: impl Iterator<Item = GangDemand>) -> Option<Reason> {
+        let hit = |(gpu_type, gpus, cores, mem_mib): GangDemand| {
             let asks = Amounts { gpus: gpu_type.map(|of| (of, gpus)).into_iter().collect(), cores, mem_mib };
             never_within(state, tenant, &asks).or_else(|| state.quota_hit(tenant, &asks, &self.0))
         };
@@ -106,7 +106,7 @@ impl Planned {
 }
 
 /// What a gang takes in all: the type and number of its GPUs, cores, and MiB.
-type Way = (Option<GpuTypeId>, u32, u32, u64);
+type GangDemand = (Option<GpuTypeId>, u32, u32, u64);
 
 /// The limit that a gang which takes any type of GPUs exceeds with each type that the machines have.
 pub(crate) fn never_with_any_type(state: &State, tenant: TenantId, shape: &Shape) -> Option<Reason> {

@@ -16,7 +16,7 @@ pub(crate) struct Racks {
 
 impl Racks {
     /// The number of the machine's rack, if it is in one.
-    pub fn of(&self, id: NodeId) -> Option<usize> {
+    pub fn rack_of(&self, id: NodeId) -> Option<usize> {
         self.of_node.get(&id).copied()
     }
 

@@ -5,12 +5,12 @@ mod texts;
 
 use statemachine::JobId;
 use statemachine::account::QuotaHit;
-use statemachine::cut::Nearest;
+use statemachine::cut::NearestLayouts;
 use statemachine::domain::Level;
 use statemachine::record::Holds;
 use statemachine::spec::AfterKind;
 pub use statemachine::text::span;
-pub(crate) use texts::window_told;
+pub(crate) use texts::describe_window;
 
 /// Why a task does not start. `code()` names it, `Display` gives one line with the numbers, `CODES` says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -21,13 +21,13 @@ pub enum Reason {
         present: Vec<String>,
     },
     Never {
-        needs: Needs,
-        lack: Lack,
+        needs: Requirements,
+        lack: Shortfall,
     },
     /// The job's own selection of machines is in the way: so many of the selected machines could run it, and so many
     /// others.
     Constraint {
-        needs: Needs,
+        needs: Requirements,
         /// The selection, as the job states it.
         text: String,
         able: u32,
@@ -39,30 +39,30 @@ pub enum Reason {
     },
     /// The job has an image: so many machines that run containers could run it, and so many others.
     Containers {
-        needs: Needs,
+        needs: Requirements,
         able: u32,
         others: u32,
     },
     /// These machines could run it, and `more` others, but not as its user.
     Account {
-        needs: Needs,
+        needs: Requirements,
         user: String,
         nodes: Vec<String>,
         more: usize,
         /// Machines that could run it as they are, were they in service.
-        away: Away,
+        away: UnavailableNodes,
     },
     /// The same of machines that lack a thing that the job needs. `kind`: a word for it. Its name may be for the job's owner
     /// alone.
     Lacking {
-        needs: Needs,
+        needs: Requirements,
         kind: String,
         nodes: Vec<String>,
         more: usize,
-        away: Away,
+        away: UnavailableNodes,
     },
     NodesOut {
-        needs: Needs,
+        needs: Requirements,
         able: u32,
         out: u32,
         silent: u32,
@@ -72,57 +72,57 @@ pub enum Reason {
         domain: String,
     },
     GpusBusy {
-        needs: Needs,
+        needs: Requirements,
         ready: u32,
-        best: Best,
+        best: ClosestNode,
         unhealthy: u32,
-        away: Away,
+        away: UnavailableNodes,
     },
     /// So many of a device are needed on each machine; `best` says how many are free.
     DevicesBusy {
-        needs: Needs,
+        needs: Requirements,
         of: String,
         count: u32,
         ready: u32,
-        best: Best,
-        away: Away,
+        best: ClosestNode,
+        away: UnavailableNodes,
     },
     CoresBusy {
-        needs: Needs,
+        needs: Requirements,
         ready: u32,
-        best: Best,
-        away: Away,
+        best: ClosestNode,
+        away: UnavailableNodes,
     },
     /// `best` in MiB.
     MemBusy {
-        needs: Needs,
+        needs: Requirements,
         ready: u32,
-        best: Best,
-        away: Away,
+        best: ClosestNode,
+        away: UnavailableNodes,
     },
     LeasesFull {
-        needs: Needs,
+        needs: Requirements,
         limit: u32,
     },
     /// `best` in MB/s.
     Bandwidth {
-        needs: Needs,
+        needs: Requirements,
         ready: u32,
-        best: Best,
+        best: ClosestNode,
         wanted_mbps: u32,
     },
     /// Enough machines have room, but not in one domain. `rooms` names the domains with the most, and `more` counts the
     /// others.
     Topology {
-        needs: Needs,
+        needs: Requirements,
         rooms: Vec<(String, u32)>,
         more: u32,
-        away: Away,
+        away: UnavailableNodes,
     },
     /// What is free is kept for the planned start of `job`. With a time limit of `fits_ms` or less, this job would start
     /// now.
     Reserved {
-        needs: Needs,
+        needs: Requirements,
         job: JobId,
         starts_in_ms: Option<u64>,
         fits_ms: Option<u64>,
@@ -134,7 +134,7 @@ pub enum Reason {
     /// What is free is set aside by a reservation. With a time limit of `fits_ms` or less, the job would start now: it ends
     /// before the reservation begins, and before machines are kept for another job.
     SetAside {
-        needs: Needs,
+        needs: Requirements,
         name: String,
         maintenance: bool,
         /// 0 = it has begun.
@@ -152,7 +152,7 @@ pub enum Reason {
     },
     /// So many jobs end to make room for this one.
     Preempting {
-        needs: Needs,
+        needs: Requirements,
         victims: u32,
     },
     Held {
@@ -314,7 +314,7 @@ pub fn advice_on(code: &str) -> &'static str {
 
 /// What a gang asks for, as far as the reason needs it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Needs {
+pub struct Requirements {
     /// 0 = as few as hold the GPUs in equal parts.
     pub machines: u32,
     /// GPUs on each.
@@ -334,14 +334,14 @@ pub struct Needs {
 
 /// The machine that comes nearest, and how much it has of what is short.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Best {
+pub struct ClosestNode {
     pub node: String,
     pub has: u64,
 }
 
 /// Machines that could run the job and take none now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Away {
+pub struct UnavailableNodes {
     /// Out of service or silent.
     pub out: u32,
     /// In service, with too few healthy GPUs.
@@ -350,13 +350,13 @@ pub struct Away {
 
 /// What the machines lack even when idle.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Lack {
-    Gpus(Best),
-    Cores(Best),
+pub enum Shortfall {
+    Gpus(ClosestNode),
+    Cores(ClosestNode),
     /// In MiB.
-    Memory(Best),
+    Memory(ClosestNode),
     /// In MB/s.
-    Bandwidth(Best),
+    Bandwidth(ClosestNode),
     /// Only so many machines have that many of a device.
     Devices {
         of: String,
@@ -373,7 +373,7 @@ pub enum Lack {
         able: u32,
     },
     /// Machines to hold so many GPUs in equal parts. Names the next counts that could be cut.
-    Cut(Nearest),
+    Cut(NearestLayouts),
 }
 
 impl Reason {
@@ -466,20 +466,20 @@ impl Reason {
             | Reason::DevicesBusy { away, .. }
             | Reason::CoresBusy { away, .. }
             | Reason::MemBusy { away, .. }
-            | Reason::Topology { away, .. } => *away != Away::default(),
+            | Reason::Topology { away, .. } => *away != UnavailableNodes::default(),
             _ => false,
         }
     }
 
     /// The machines that there are could not run the job, were all of them idle and in service; or its tenant may never
     /// use so much.
-    pub fn is_hopeless(&self) -> bool {
+    pub fn is_infeasible(&self) -> bool {
         match self {
             Reason::NoSuchGpuType { .. }
             | Reason::Never { .. }
             | Reason::Constraint { .. }
             | Reason::Containers { .. } => true,
-            Reason::Account { away, .. } | Reason::Lacking { away, .. } => *away == Away::default(),
+            Reason::Account { away, .. } | Reason::Lacking { away, .. } => *away == UnavailableNodes::default(),
             Reason::Quota { hit, .. } => is_never(hit),
             Reason::LicensesBusy { needs, all, .. } => needs > all,
             _ => false,
@@ -496,7 +496,7 @@ impl Reason {
                 | Reason::Lacking { .. }
                 | Reason::ReservationGone { .. }
         );
-        lacks_all || self.is_hopeless()
+        lacks_all || self.is_infeasible()
     }
 
     /// The job starts once enough running jobs have ended, if nothing else changes.
@@ -513,7 +513,7 @@ impl Reason {
                 | Reason::Reserved { .. }
                 | Reason::SetAside { .. }
                 | Reason::ReservationAhead { .. }
-        ) || matches!(self, Reason::LicensesBusy { .. }) && !self.is_hopeless()
+        ) || matches!(self, Reason::LicensesBusy { .. }) && !self.is_infeasible()
     }
 }
 

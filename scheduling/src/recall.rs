@@ -10,12 +10,12 @@ use statemachine::state::Waiter;
 use statemachine::{NodeId, State, TaskKey};
 
 use crate::cache::Cache;
-use crate::line::{KeptFor, Memory};
+use crate::line::{MemorySummary, Memory};
 use crate::outcome::{Plan, waiter_of};
 use crate::plan::{Limits, plan};
 
 /// The memory of a leader that keeps machines for these jobs, for a state of this replica.
-pub fn memory_of(state: &State, KeptFor { planned, told, firm }: KeptFor) -> Arc<Memory> {
+pub fn memory_of(state: &State, MemorySummary { planned, told, firm }: MemorySummary) -> Arc<Memory> {
     let told = told.into_iter().filter_map(|job| waiter_of(state, TaskKey::only(job))).collect();
     let (planned, firm) = (planned.into_iter().collect(), firm.into_iter().collect());
     Arc::new(Memory { planned, told, firm, ..Memory::default() })
@@ -23,7 +23,7 @@ pub fn memory_of(state: &State, KeptFor { planned, told, firm }: KeptFor) -> Arc
 
 /// The memory of a leader that has planned for this state.
 pub fn recall(state: &State, cache: &mut Cache, unheard: &BTreeSet<NodeId>) -> Arc<Memory> {
-    let first = plan(state, cache, &Limits::of_leader(), unheard);
+    let first = plan(state, cache, &Limits::for_leader(), unheard);
     recall_after(&first, state, cache, unheard)
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn recall_after(first: &Plan, state: &State, cache: &mut Cache, unhea
         return memory;
     }
     let endless_last = Arc::new(Memory { endless_last: true, ..Memory::default() });
-    let limits = Limits { memory: endless_last, ..Limits::of_leader() };
+    let limits = Limits { memory: endless_last, ..Limits::for_leader() };
     let other = plan(state, cache, &limits, unheard).memory(state);
     let place = |waiter: &Waiter| (waiter.kin.level(), waiter.kin.nice);
     let is_overtaken = |old: &Waiter| endless.iter().any(|new| place(new) == place(old) && new.seq > old.seq);

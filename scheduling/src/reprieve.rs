@@ -4,44 +4,44 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::Amounts;
-use statemachine::preemption::Rights;
+use statemachine::preemption::PreemptionRights;
 use statemachine::record::Lease;
 use statemachine::{State, TaskKey, Token};
 
 use crate::cache::Cache;
 use crate::obstacles::id_of;
 use crate::outcome::PlannedStart;
-use crate::outlook::{Known, Look, STEPS};
+use crate::outlook::{ForecastContext, TaskForecast, DEFAULT_BUDGET};
 use crate::reason::span;
 
 /// Most cycles that are planned for one task. With more times to try than these can tell apart, a later one is told.
-const LOOKS: usize = 6;
+const MAX_TRIAL_CYCLES: usize = 6;
 /// Most jobs of which the answer tells when they make room.
-const NAMED: usize = 3;
+const MAX_LISTED_JOBS: usize = 3;
 
 /// The first time at which running jobs end for a task, if all of them run until then.
-pub(crate) struct Reprieve {
+pub(crate) struct ProtectionExpiry {
     at_ms: u64,
     pub victims: Vec<Token>,
     /// Once their grace is over.
     pub start: PlannedStart,
 }
 
-impl Reprieve {
+impl ProtectionExpiry {
     /// `None` if waiting lets no jobs end for the task, or not so that it starts before `by_ms`.
-    pub fn of(state: &State, cache: &mut Cache, known: Known<'_>, task: TaskKey, by_ms: u64) -> Option<Self> {
+    pub fn find(state: &State, cache: &mut Cache, known: ForecastContext<'_>, task: TaskKey, by_ms: u64) -> Option<Self> {
         let mut times = times(state, task);
         times.retain(|at_ms| *at_ms < by_ms);
         let mut at = |at_ms: u64| {
             let mut then = state.clone();
             then.meta.clock_ms = at_ms;
-            let look = Look::at(&then, cache, known, task, (STEPS, false));
+            let look = TaskForecast::at(&then, cache, known, task, (DEFAULT_BUDGET, false));
             let victims = look.preempts.into_iter().find(|made| made.task.job == task.job)?.victims;
             Some(Self { at_ms, victims, start: look.start? })
         };
         let (last, mut sooner) = times.split_last()?;
         let mut found = at(*last)?;
-        for _ in 1..LOOKS {
+        for _ in 1..MAX_TRIAL_CYCLES {
             let middle = sooner.len() / 2;
             let Some(at_ms) = sooner.get(middle) else { break };
             match at(*at_ms) {
@@ -65,7 +65,7 @@ impl Reprieve {
     }
 
     /// A line for each of the first jobs that are safe.
-    pub fn told(&self, state: &State) -> Vec<String> {
+    pub fn notes(&self, state: &State) -> Vec<String> {
         let told = |(lease, until_ms): (&Lease, u64)| {
             let made = match state.tasks.get(&lease.task).map_or(0, |task| task.value.displaced) {
                 0 => String::new(),
@@ -76,12 +76,12 @@ impl Reprieve {
             let safe = format!("it {made}is safe until its attempt has run {}", span(least_ms));
             format!("job {} makes room for it in {}: {safe}", id_of(state, lease.task.job), span(self.in_ms(state)))
         };
-        self.safe(state).take(NAMED).map(told).collect()
+        self.safe(state).take(MAX_LISTED_JOBS).map(told).collect()
     }
 }
 
 /// The state in which no job is safe for a time only.
-pub(crate) fn without_safe_times(state: &State) -> State {
+pub(crate) fn without_timed_protection(state: &State) -> State {
     let mut open = state.clone();
     open.meta.settings.planning.min_run_ms = 0;
     if state.meta.level >= 2 {
@@ -95,14 +95,14 @@ fn times(state: &State, task: TaskKey) -> Vec<u64> {
     let Some(job) = state.jobs.get(&task.job).map(|job| &job.value).filter(|job| state.may_preempt(job)) else {
         return Vec::new();
     };
-    let (shape, open) = (state.cut_of(&job.spec), without_safe_times(state));
+    let (shape, open) = (state.smallest_layout(&job.spec), without_timed_protection(state));
     let mut rights = BTreeMap::new();
     let until_ms = |(token, lease): (&Token, &Lease)| {
         let until_ms = state.protected_until_ms(lease)?;
         let gpu_type = lease.amounts.gpus.keys().copied().find(|gpu_type| shape.accepts(*gpu_type));
         let rights = rights.entry(gpu_type).or_insert_with(|| {
             let gpus = gpu_type.filter(|_| shape.gpus() > 0).map(|of| (of, shape.gpus())).into_iter().collect();
-            Rights::new(&open, task, &Amounts { gpus, ..Amounts::default() }, &BTreeMap::new())
+            PreemptionRights::new(&open, task, &Amounts { gpus, ..Amounts::default() }, &BTreeMap::new())
         });
         rights.as_ref()?.against(*token).is_ok().then_some(until_ms)
     };

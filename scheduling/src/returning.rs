@@ -5,29 +5,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use statemachine::account::Amounts;
-use statemachine::command::PlacePart;
+use statemachine::command::PlacementPart;
 use statemachine::record::{Job, Part, PartState};
 use statemachine::state::{QueueKey, TimerKind};
 use statemachine::{NodeId, State, TaskKey};
 
 use crate::cycle::Cycle;
-use crate::holding::{Held, lease_end_ms};
+use crate::holding::{AllocationIndex, lease_end_ms};
 use crate::order::waiting_task;
 use crate::outcome::PlannedStart;
-use crate::precedence::{First, Kept};
+use crate::precedence::{HeadJob, HeadroomCause};
 use crate::preempt::types_of;
 
 /// Room is kept for a task that is back within this time, in ms.
-const BACK_WITHIN_MS: u64 = 600_000;
+const MAX_REQUEUE_DELAY_MS: u64 = 600_000;
 /// The same for a backoff. It is longer only if many attempts in a row have failed, and then the next one may, too.
-const BACKOFF_MS: u64 = 10_000;
+const MAX_BACKOFF_MS: u64 = 10_000;
 /// Waiting jobs of a tenant among which those are looked for that are back.
-const OLDEST: usize = 16;
+const MAX_JOBS_SCANNED: usize = 16;
 /// Most timers that are looked at.
-const TIMERS: usize = 4_096;
+const MAX_TIMERS_SCANNED: usize = 4_096;
 
 /// A task on its way back to the queue.
-struct Returning<'a> {
+struct RequeuedTask<'a> {
     task: TaskKey,
     job: &'a Job,
     /// Cluster time at which it is back at the latest.
@@ -35,38 +35,38 @@ struct Returning<'a> {
     /// The machines that it has left.
     nodes: Vec<NodeId>,
     /// What it still holds on others.
-    held: Vec<PlacePart>,
+    held: Vec<PlacementPart>,
     /// What its tenant still counts for it.
     counts: Amounts,
 }
 
-fn returning<'a>(state: &'a State, held: &Held) -> Vec<Returning<'a>> {
+fn returning<'a>(state: &'a State, held: &AllocationIndex) -> Vec<RequeuedTask<'a>> {
     let now_ms = state.meta.clock_ms;
     let draining = held.lost().filter_map(|token| {
         let lease = &state.leases.get(&token)?.value;
         let (left, held): (Vec<&Part>, Vec<&Part>) =
             lease.parts.iter().partition(|part| part.state == PartState::Released);
-        let back_ms = lease_end_ms(state, lease).filter(|end_ms| *end_ms <= now_ms.saturating_add(BACK_WITHIN_MS))?;
+        let back_ms = lease_end_ms(state, lease).filter(|end_ms| *end_ms <= now_ms.saturating_add(MAX_REQUEUE_DELAY_MS))?;
         let (nodes, held) = (left.iter().map(|part| part.node).collect(), held.into_iter().map(again).collect());
         Some((lease.task, back_ms, nodes, held, lease.amounts.clone()))
     });
-    let soon = state.index.timers.iter().take_while(|timer| timer.due_ms <= now_ms.saturating_add(BACKOFF_MS));
-    let backing_off = soon.take(TIMERS).filter_map(|timer| {
+    let soon = state.index.timers.iter().take_while(|timer| timer.due_ms <= now_ms.saturating_add(MAX_BACKOFF_MS));
+    let backing_off = soon.take(MAX_TIMERS_SCANNED).filter_map(|timer| {
         let TimerKind::Retry(task) = timer.what else { return None };
         let last = state.tasks.get(&task)?.value.attempts.back().filter(|last| last.verdict.is_of_machine())?;
         Some((task, timer.due_ms, last.nodes.clone(), Vec::new(), Amounts::default()))
     });
-    let of = |(task, back_ms, nodes, held, counts): (TaskKey, u64, Vec<NodeId>, Vec<PlacePart>, Amounts)| {
+    let of = |(task, back_ms, nodes, held, counts): (TaskKey, u64, Vec<NodeId>, Vec<PlacementPart>, Amounts)| {
         let job = state.jobs.get(&task.job).map(|job| &job.value).filter(|job| !state.is_barred(job))?;
-        Some(Returning { task, job, back_ms: back_ms.max(now_ms.saturating_add(1)), nodes, held, counts })
+        Some(RequeuedTask { task, job, back_ms: back_ms.max(now_ms.saturating_add(1)), nodes, held, counts })
     };
     draining.chain(backing_off).filter_map(of).collect()
 }
 
-fn again(part: &Part) -> PlacePart {
+fn again(part: &Part) -> PlacementPart {
     let (gpu_order, cores_by_numa, devices) =
         (part.gpu_order.clone(), part.cores_by_numa.clone(), part.devices.clone());
-    PlacePart { node: part.node, epoch: part.epoch, gpu_order, cores_by_numa, mem_mib: part.mem_mib, devices }
+    PlacementPart { node: part.node, epoch: part.epoch, gpu_order, cores_by_numa, mem_mib: part.mem_mib, devices }
 }
 
 impl Cycle<'_> {
@@ -80,29 +80,29 @@ impl Cycle<'_> {
         // A new leader remembers none. Such a job has run, so it is among the oldest.
         for (tenant, _) in state.tenants.iter().filter(|(_, tenant)| !tenant.policy.guaranteed.is_empty()) {
             let keys = state.index.queue.range(QueueKey::first_of(*tenant)..).map(|(key, ())| key);
-            tasks.extend(keys.take_while(|key| key.tenant == *tenant).take(OLDEST).map(|key| key.task));
+            tasks.extend(keys.take_while(|key| key.tenant == *tenant).take(MAX_JOBS_SCANNED).map(|key| key.task));
         }
         for task in tasks {
             let Some((job, Some(_))) = waiting_task(state, task) else { continue };
             let shape = self.shape_of(task.job, job);
-            let first = First::staying(state, (task, job, shape), None, &BTreeMap::new());
+            let first = HeadJob::staying(state, (task, job, shape), None, &BTreeMap::new());
             if let Some(first) = first.filter(|_| shape.gpus() > 1 && job.array().is_none()) {
-                self.keep_within(job.tenant, Kept::Returned, first);
+                self.keep_within(job.tenant, HeadroomCause::Returned, first);
             }
         }
     }
 
     /// Keeps a part for each such task on the machines that it has left, where these have room for one.
     pub(crate) fn keep_for_returning(&mut self) {
-        for Returning { task, job, back_ms, nodes, held, counts } in returning(self.machines.state, &self.cache.held) {
+        for RequeuedTask { task, job, back_ms, nodes, held, counts } in returning(self.machines.state, &self.cache.held) {
             self.plan.has_returning = true;
             self.steps += nodes.len() as u64;
-            self.machines.look_for(&job.spec);
+            self.machines.set_job(&job.spec);
             let shape = self.shape_of(task.job, job);
             let (of_job, coming) = ((task.job, job, shape), self.promised.by_tenant());
-            let first = First::returning(self.machines.state, of_job, (back_ms, &counts), coming);
+            let first = HeadJob::returning(self.machines.state, of_job, (back_ms, &counts), coming);
             if let Some(first) = first.filter(|_| shape.gpus() > 1) {
-                self.keep_within(job.tenant, Kept::Returning, first);
+                self.keep_within(job.tenant, HeadroomCause::Returning, first);
             }
             let until_ms = job.spec.length_ms().map_or(u64::MAX, |length| back_ms.saturating_add(length));
             let (types, bar) = (types_of(&self.cache.fleet, shape), self.machines.bar(until_ms));

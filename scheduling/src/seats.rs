@@ -15,17 +15,17 @@ use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
 
 use crate::cache::Cache;
-use crate::choices::Choices;
-use crate::chosen::Chosen;
-use crate::domains::{APART, Domains, Offer, Seat, along};
-use crate::face::{self, Face};
+use crate::choices::GpuSelectionCache;
+use crate::chosen::AllowedNodes;
+use crate::domains::{NO_COMMON_DOMAIN, Domains, FitScore, Candidate, rank_order_key};
+use crate::face::{self, NodeSignature};
 use crate::fleet::Fleet;
-use crate::machines::{Machines, want_of};
+use crate::machines::{Machines, gpu_request};
 
 /// By the type of the GPUs; `None` for a shape without any.
-type Offers = Vec<(Option<GpuTypeId>, Offer)>;
+type FitScores = Vec<(Option<GpuTypeId>, FitScore)>;
 
-pub(crate) struct Seats<'a> {
+pub(crate) struct Candidates<'a> {
     shape: &'a Shape,
     bar: u64,
     state: &'a State,
@@ -33,34 +33,34 @@ pub(crate) struct Seats<'a> {
 }
 
 enum Kind<'a> {
-    Ranked(Ranking),
-    Listed(Listing<'a>),
+    Ranked(RankedGroups),
+    Listed(RankedNodes<'a>),
 }
 
 /// Groups of machines, the best first.
 #[derive(Default)]
-struct Ranking {
+struct RankedGroups {
     /// Machines that the job may use, nearly all; `None` = all.
-    among: Option<Chosen>,
-    by_type: BTreeMap<Option<GpuTypeId>, BTreeSet<(Offer, usize)>>,
+    among: Option<AllowedNodes>,
+    by_type: BTreeMap<Option<GpuTypeId>, BTreeSet<(FitScore, usize)>>,
     /// How far `Fleet::born` was read.
     read: usize,
 }
 
 /// Machines one by one.
 #[derive(Default)]
-struct Listing<'a> {
+struct RankedNodes<'a> {
     /// Machines that the job may use; `None` = all.
-    among: Option<Chosen>,
-    by_type: BTreeMap<Option<GpuTypeId>, BTreeSet<Seat>>,
-    of_node: BTreeMap<NodeId, Offers>,
+    among: Option<AllowedNodes>,
+    by_type: BTreeMap<Option<GpuTypeId>, BTreeSet<Candidate>>,
+    of_node: BTreeMap<NodeId, FitScores>,
     /// The same as `by_type`, for gangs.
     domains: BTreeMap<Option<GpuTypeId>, Domains<'a>>,
     /// How far `Machines::touched` was read.
     read: usize,
 }
 
-impl<'a> Seats<'a> {
+impl<'a> Candidates<'a> {
     /// Looks at each group of machines once, and returns the number of looks. The fleet must have followed the plan.
     pub(crate) fn new(machines: &Machines<'a>, cache: &mut Cache, shape: &'a Shape, bar: u64) -> (Self, u64) {
         let among = among(machines, &mut cache.fleet, shape);
@@ -69,8 +69,8 @@ impl<'a> Seats<'a> {
         // A group of which the job may use no machine now may get another one.
         let groups = fleet.alike(among.as_ref().filter(|_| !is_ranked));
         let kind = match is_ranked {
-            true => Kind::Ranked(Ranking { among: among.clone(), read: fleet.born().len(), ..Ranking::default() }),
-            false => Kind::Listed(Listing { among: among.clone(), read: machines.touched.len(), ..Listing::default() }),
+            true => Kind::Ranked(RankedGroups { among: among.clone(), read: fleet.born().len(), ..RankedGroups::default() }),
+            false => Kind::Listed(RankedNodes { among: among.clone(), read: machines.touched.len(), ..RankedNodes::default() }),
         };
         let mut seats = Self { shape, bar, state: machines.state, kind };
         let mut looks = groups.len() as u64;
@@ -111,7 +111,7 @@ impl<'a> Seats<'a> {
                     let path = path_for(self.state, self.shape, *node);
                     listing.leave(path, *node);
                     if listing.among.as_ref().is_none_or(|among| among.allows(*node)) {
-                        let face = fleet.of(*node).map(|number| &fleet.group(number).face);
+                        let face = fleet.group_of(*node).map(|number| &fleet.group(number).face);
                         let offers = face.map(|face| offers_of(machines, choices, face, asked));
                         listing.enter(path, *node, &offers.unwrap_or_default());
                     }
@@ -147,7 +147,7 @@ impl<'a> Seats<'a> {
             None if self.shape.mix_types => self.pick_mixed(avoid)?,
             None => return None,
         };
-        nodes.sort_by_key(|(id, _)| along(self.state, *id));
+        nodes.sort_by_key(|(id, _)| rank_order_key(self.state, *id));
         Some(nodes)
     }
 
@@ -165,9 +165,9 @@ impl<'a> Seats<'a> {
         fleet: &Fleet,
         gpu_type: &Option<GpuTypeId>,
         avoid: &VecDeque<NodeId>,
-    ) -> Option<(usize, Vec<Seat>)> {
+    ) -> Option<(usize, Vec<Candidate>)> {
         let listing = match &self.kind {
-            Kind::Ranked(ranking) => return ranking.first(fleet, gpu_type, avoid).map(|seat| (APART, vec![seat])),
+            Kind::Ranked(ranking) => return ranking.first(fleet, gpu_type, avoid).map(|seat| (NO_COMMON_DOMAIN, vec![seat])),
             Kind::Listed(listing) => listing,
         };
         let seats = listing.by_type.get(gpu_type)?;
@@ -185,9 +185,9 @@ impl<'a> Seats<'a> {
         let Kind::Listed(listing) = &self.kind else { return None };
         let best = listing.of_node.iter().filter_map(|(node, offers)| {
             let (gpu_type, offer) = offers.iter().min_by_key(|(_, offer)| *offer)?;
-            Some((Seat { offer: *offer, node: *node }, *gpu_type))
+            Some((Candidate { offer: *offer, node: *node }, *gpu_type))
         });
-        let sorted: BTreeSet<(Seat, Option<GpuTypeId>)> = best.collect();
+        let sorted: BTreeSet<(Candidate, Option<GpuTypeId>)> = best.collect();
         let (_, picked) = self.nearest(sorted.iter().copied(), avoid)?;
         Some(picked.into_iter().map(|(seat, gpu_type)| (seat.node, gpu_type)).collect())
     }
@@ -196,14 +196,14 @@ impl<'a> Seats<'a> {
     /// for a single machine, the best seats.
     fn nearest<T: Copy>(
         &self,
-        seats: impl Iterator<Item = (Seat, T)> + Clone,
+        seats: impl Iterator<Item = (Candidate, T)> + Clone,
         avoid: &VecDeque<NodeId>,
-    ) -> Option<(usize, Vec<(Seat, T)>)> {
+    ) -> Option<(usize, Vec<(Candidate, T)>)> {
         if self.shape.nodes > 1 {
-            let liked: BTreeMap<Seat, T> = seats.clone().filter(|(seat, _)| !avoid.contains(&seat.node)).collect();
+            let liked: BTreeMap<Candidate, T> = seats.clone().filter(|(seat, _)| !avoid.contains(&seat.node)).collect();
             let mut domains = Domains::default();
             for seat in liked.keys() {
-                domains.insert(along(self.state, seat.node).0, *seat);
+                domains.insert(rank_order_key(self.state, seat.node).0, *seat);
             }
             if let Some((spread, picked)) = domains.pick(usize::from(self.shape.nodes), self.shape.topology) {
                 return Some((spread, picked.into_iter().map(|seat| (seat, liked[&seat])).collect()));
@@ -213,17 +213,17 @@ impl<'a> Seats<'a> {
             Some(level) => self.first_inside(level, seats, avoid),
             None => self.first(seats, avoid),
         };
-        picked.map(|picked| (APART, picked))
+        picked.map(|picked| (NO_COMMON_DOMAIN, picked))
     }
 
     /// Seats of the domain that needs the fewest machines in `avoid`, and has the fewest machines among equals.
     fn first_inside<T: Copy>(
         &self,
         level: Level,
-        seats: impl Iterator<Item = (Seat, T)>,
+        seats: impl Iterator<Item = (Candidate, T)>,
         avoid: &VecDeque<NodeId>,
-    ) -> Option<Vec<(Seat, T)>> {
-        let mut inside: BTreeMap<Path<'_>, Vec<(Seat, T)>> = BTreeMap::new();
+    ) -> Option<Vec<(Candidate, T)>> {
+        let mut inside: BTreeMap<Path<'_>, Vec<(Candidate, T)>> = BTreeMap::new();
         for (seat, what) in seats {
             if let Some(domain) = self.state.nodes.get(&seat.node).and_then(|node| node.value.domain(level)) {
                 inside.entry(domain).or_default().push((seat, what));
@@ -231,13 +231,13 @@ impl<'a> Seats<'a> {
         }
         let picked =
             inside.into_values().filter_map(|seats| Some((seats.len(), self.first(seats.into_iter(), avoid)?)));
-        let avoided = |seats: &[(Seat, T)]| seats.iter().filter(|(seat, _)| avoid.contains(&seat.node)).count();
+        let avoided = |seats: &[(Candidate, T)]| seats.iter().filter(|(seat, _)| avoid.contains(&seat.node)).count();
         picked.min_by_key(|(size, seats)| (avoided(seats), *size)).map(|(_, seats)| seats)
     }
 
     /// The first seats, as many as the gang has machines. Those in `avoid` come last, beginning with the one that has been
     /// there for longest.
-    fn first<T>(&self, seats: impl Iterator<Item = (Seat, T)>, avoid: &VecDeque<NodeId>) -> Option<Vec<(Seat, T)>> {
+    fn first<T>(&self, seats: impl Iterator<Item = (Candidate, T)>, avoid: &VecDeque<NodeId>) -> Option<Vec<(Candidate, T)>> {
         let needed = usize::from(self.shape.nodes);
         let (mut picked, mut avoided) = (Vec::with_capacity(needed), Vec::new());
         for (seat, what) in seats {
@@ -252,8 +252,8 @@ impl<'a> Seats<'a> {
     }
 }
 
-impl Ranking {
-    fn enter(&mut self, number: usize, offers: &Offers) {
+impl RankedGroups {
+    fn enter(&mut self, number: usize, offers: &FitScores) {
         for (gpu_type, offer) in offers {
             self.by_type.entry(*gpu_type).or_default().insert((*offer, number));
         }
@@ -270,10 +270,10 @@ impl Ranking {
 
     /// The best seat outside `avoid`, else the best one there. Of equal seats the one in the rack with the fewest idle
     /// machines.
-    fn first(&self, fleet: &Fleet, gpu_type: &Option<GpuTypeId>, avoid: &VecDeque<NodeId>) -> Option<Seat> {
+    fn first(&self, fleet: &Fleet, gpu_type: &Option<GpuTypeId>, avoid: &VecDeque<NodeId>) -> Option<Candidate> {
         let ranked = self.by_type.get(gpu_type)?;
         let best = |may_be: &dyn Fn(&NodeId) -> bool| {
-            let mut best: Option<(Offer, usize, NodeId)> = None;
+            let mut best: Option<(FitScore, usize, NodeId)> = None;
             for (offer, number) in ranked {
                 if best.is_some_and(|(known, ..)| known < *offer) {
                     break;
@@ -281,17 +281,17 @@ impl Ranking {
                 let first = fleet.first_of(*number, may_be);
                 best = best.into_iter().chain(first.map(|(idle, node)| (*offer, idle, node))).min();
             }
-            best.map(|(offer, _, node)| Seat { offer, node })
+            best.map(|(offer, _, node)| Candidate { offer, node })
         };
         let allows = |node: &NodeId| self.among.as_ref().is_none_or(|among| among.allows(*node));
         best(&|node| !avoid.contains(node) && allows(node)).or_else(|| best(&allows))
     }
 }
 
-impl<'a> Listing<'a> {
-    fn enter(&mut self, path: Option<Path<'a>>, node: NodeId, offers: &Offers) {
+impl<'a> RankedNodes<'a> {
+    fn enter(&mut self, path: Option<Path<'a>>, node: NodeId, offers: &FitScores) {
         for (gpu_type, offer) in offers {
-            let seat = Seat { offer: *offer, node };
+            let seat = Candidate { offer: *offer, node };
             self.by_type.entry(*gpu_type).or_default().insert(seat);
             if let Some(path) = path {
                 self.domains.entry(*gpu_type).or_default().insert(path, seat);
@@ -304,7 +304,7 @@ impl<'a> Listing<'a> {
 
     fn leave(&mut self, path: Option<Path<'a>>, node: NodeId) {
         for (gpu_type, offer) in self.of_node.remove(&node).unwrap_or_default() {
-            let seat = Seat { offer, node };
+            let seat = Candidate { offer, node };
             self.by_type.entry(gpu_type).or_default().remove(&seat);
             if let Some(path) = path {
                 self.domains.entry(gpu_type).or_default().remove(path, &seat);
@@ -334,7 +334,7 @@ pub(crate) fn has_enough(machines: &Machines<'_>, cache: &mut Cache, shape: &Sha
 
 /// The shape had too few seats, and no machine that has changed since offers one. The fleet must have followed the
 /// plan.
-pub(crate) fn is_seatless_still(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
+pub(crate) fn is_still_unplaceable(machines: &Machines<'_>, cache: &mut Cache, shape: &Shape) -> bool {
     let Cache { choices, fleet, seatless, .. } = cache;
     let entered = seatless.since(shape).and_then(|moves| fleet.entered_since(moves));
     let is_seatless = entered.is_some_and(|groups| {
@@ -348,7 +348,7 @@ pub(crate) fn is_seatless_still(machines: &Machines<'_>, cache: &mut Cache, shap
 }
 
 /// The machines that a job may use, if its own selection or its reservation restricts them.
-fn among(machines: &Machines<'_>, fleet: &mut Fleet, shape: &Shape) -> Option<Chosen> {
+fn among(machines: &Machines<'_>, fleet: &mut Fleet, shape: &Shape) -> Option<AllowedNodes> {
     let chosen = fleet.chosen_by(shape);
     fleet.in_window(machines, chosen.as_ref()).or(chosen)
 }
@@ -362,21 +362,21 @@ fn path_for<'a>(state: &'a State, shape: &Shape, node: NodeId) -> Option<Path<'a
 }
 
 /// How well the seats of a gang fit, less is better: free GPUs on the machines, then the lowest bandwidth.
-fn fit_of(seats: &[Seat]) -> (u32, Reverse<u32>) {
+fn fit_of(seats: &[Candidate]) -> (u32, Reverse<u32>) {
     let free = seats.iter().map(|seat| seat.offer.gpus_free).sum();
     let slowest = seats.iter().map(|seat| seat.offer.gbps.0).min().unwrap_or(0);
     (free, Reverse(slowest))
 }
 
 /// What a machine with this face offers to the shape at this bar.
-fn offers_of(machines: &Machines<'_>, choices: &mut Choices, face: &Face, (shape, bar): (&Shape, u64)) -> Offers {
+fn offers_of(machines: &Machines<'_>, choices: &mut GpuSelectionCache, face: &NodeSignature, (shape, bar): (&Shape, u64)) -> FitScores {
     let Some(alone) = &face.alone else { return offers(machines.state, choices, face, shape) };
-    let beside = if face.has_room() { machines.face_beside(alone.node, bar) } else { None };
+    let beside = if face.has_room() { machines.signature_beside(alone.node, bar) } else { None };
     beside.map_or_else(Vec::new, |beside| offers(machines.state, choices, &beside, shape))
 }
 
 /// What a machine with this face offers to the shape, if its job may use the machine.
-fn offers(state: &State, choices: &mut Choices, face: &Face, shape: &Shape) -> Offers {
+fn offers(state: &State, choices: &mut GpuSelectionCache, face: &NodeSignature, shape: &Shape) -> FitScores {
     let (cores, mem_mib) = face.total.request(shape);
     if !face.has_room() || face.cores_free < cores || face.mem_free_mib < mem_mib {
         return Vec::new();
@@ -391,13 +391,13 @@ fn offers(state: &State, choices: &mut Choices, face: &Face, shape: &Shape) -> O
     let is_risky = face.is_on_probation && (shape.nodes > 1 || shape.gpus_per_node() > gpus_present() / 2);
     let is_reliable = !face.is_on_probation;
     let offer_of =
-        |gpus_free, gbps| Offer { splits_devices, is_risky, devices_free, gpus_free, gbps, is_reliable, cores_free };
-    let Some(want) = want_of(shape) else {
+        |gpus_free, gbps| FitScore { splits_devices, is_risky, devices_free, gpus_free, gbps, is_reliable, cores_free };
+    let Some(want) = gpu_request(shape) else {
         // Jobs without GPUs go where the fewest GPUs are free: those may need the cores.
         let gpus_free = face.kinds.iter().map(|kind| kind.usable.count_ones()).sum();
         return vec![(None, offer_of(gpus_free, Reverse(0)))];
     };
-    let offer = |kind: &face::Kind| {
+    let offer = |kind: &face::GpusOfType| {
         let gpus_free = kind.usable.count_ones();
         if gpus_free < want.gpus {
             return None;
@@ -414,26 +414,26 @@ fn offers(state: &State, choices: &mut Choices, face: &Face, shape: &Shape) -> O
 }
 
 /// The same for one machine with so much free.
-fn offers_on(state: &State, choices: &mut Choices, shape: &Shape, (node, alloc): (&Node, &Alloc)) -> Offers {
+fn offers_on(state: &State, choices: &mut GpuSelectionCache, shape: &Shape, (node, alloc): (&Node, &Alloc)) -> FitScores {
     if node.admin != NodeAdmin::Ready || !shape.allows(node) {
         return Vec::new();
     }
-    offers(state, choices, &Face::of_free(state, node, alloc), shape)
+    offers(state, choices, &NodeSignature::with_free(state, node, alloc), shape)
 }
 
 /// The seats of a machine with so much free, by the type of the GPUs.
-pub(crate) fn seats_on(
+pub(crate) fn candidates_on(
     machines: &Machines<'_>,
     cache: &mut Cache,
     shape: &Shape,
     (id, node, alloc): (NodeId, &Node, &Alloc),
-) -> Vec<(Option<GpuTypeId>, Seat)> {
+) -> Vec<(Option<GpuTypeId>, Candidate)> {
     let offers = offers_on(machines.state, &mut cache.choices, shape, (node, alloc));
-    offers.into_iter().map(|(gpu_type, offer)| (gpu_type, Seat { offer, node: id })).collect()
+    offers.into_iter().map(|(gpu_type, offer)| (gpu_type, Candidate { offer, node: id })).collect()
 }
 
 /// A machine with so much free has a seat for the shape, with GPUs of this type if it needs some.
-pub(crate) fn has_seat(
+pub(crate) fn is_candidate(
     machines: &Machines<'_>,
     cache: &mut Cache,
     (shape, gpu_type): (&Shape, Option<GpuTypeId>),
@@ -442,7 +442,7 @@ pub(crate) fn has_seat(
     if fit::room_beside_gpus(node, alloc, shape).is_err() {
         return false;
     }
-    let (Some(want), Some(gpu_type)) = (want_of(shape), gpu_type) else { return true };
+    let (Some(want), Some(gpu_type)) = (gpu_request(shape), gpu_type) else { return true };
     let usable = fit::usable_gpus(node, alloc, &[gpu_type]);
     usable.count_ones() >= want.gpus && cache.choices.choose(machines.state, node.class, usable, want).is_ok()
 }

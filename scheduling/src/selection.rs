@@ -9,17 +9,17 @@ use statemachine::selector::{Constraint, Selector};
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, State};
 
-use crate::reason::Needs;
+use crate::reason::Requirements;
 
 /// Most bytes of a selection in a reason.
-const TOLD_BYTES: usize = 200;
+const MAX_SELECTOR_TEXT_BYTES: usize = 200;
 
 /// What a gang asks for, whichever machines it gets. `allowed` is `Fleet::allowed`.
-pub(crate) fn needs_of(state: &State, shape: &Shape, allowed: Option<(u32, u32)>) -> Needs {
+pub(crate) fn requirements_of(state: &State, shape: &Shape, allowed: Option<(u32, u32)>) -> Requirements {
     let (cores, mem_mib) = (shape.cores_per_rank.into(), shape.mem_mib_per_rank);
     let (types, within) = (type_names(state, &shape.gpu_types), shape.required_level());
     let (machines, gpus, inside) = (shape.nodes.into(), shape.gpus_per_node(), String::new());
-    Needs { machines, gpus, types, cores, mem_mib, within, allowed, inside }
+    Requirements { machines, gpus, types, cores, mem_mib, within, allowed, inside }
 }
 
 pub(crate) fn type_names<'a>(state: &State, types: impl IntoIterator<Item = &'a GpuTypeId>) -> Vec<String> {
@@ -27,16 +27,16 @@ pub(crate) fn type_names<'a>(state: &State, types: impl IntoIterator<Item = &'a 
 }
 
 /// The selection in one line, cut where it is long.
-pub(crate) fn told(selector: &Selector) -> String {
+pub(crate) fn describe_selector(selector: &Selector) -> String {
     let text = selector.to_string();
-    if text.len() <= TOLD_BYTES {
+    if text.len() <= MAX_SELECTOR_TEXT_BYTES {
         return text;
     }
-    format!("{}...", &text[..text.floor_char_boundary(TOLD_BYTES)])
+    format!("{}...", &text[..text.floor_char_boundary(MAX_SELECTOR_TEXT_BYTES)])
 }
 
 /// Machines that the selection names and that were removed: a job can't be submitted with names that are not there.
-pub(crate) fn gone(state: &State, selector: &Selector) -> Vec<String> {
+pub(crate) fn removed_nodes(state: &State, selector: &Selector) -> Vec<String> {
     let is_there = |name: &str| state.index.node_by_name.get(name).is_some_and(|id| state.nodes.contains(id));
     selector.only.iter().filter(|name| !is_there(name)).map(|name| name.to_string()).collect()
 }
@@ -63,7 +63,7 @@ pub(crate) fn wider(shape: &Shape) -> Vec<(String, Option<Box<Selector>>)> {
         without("--nodelist", Selector { only: BTreeSet::new(), ..(**selector).clone() }),
         without("--exclude", Selector { without: BTreeSet::new(), ..(**selector).clone() }),
     ];
-    let chosen = Selector { devices: Counts::new(), ..selector.asked() };
-    let all = (format!("no {}", told(&chosen)), (!least.is_empty()).then(|| Box::new(least.clone())));
+    let chosen = Selector { devices: Counts::new(), ..selector.user_specified() };
+    let all = (format!("no {}", describe_selector(&chosen)), (!least.is_empty()).then(|| Box::new(least.clone())));
     parts.into_iter().flatten().chain([all]).collect()
 }

@@ -7,14 +7,14 @@ use statemachine::domain::Path;
 use statemachine::spec::Shape;
 use statemachine::{GpuTypeId, NodeId, State};
 
-use crate::choices::Choices;
+use crate::choices::GpuSelectionCache;
 use crate::choose::Shortage;
 use crate::domains::domain_for;
-use crate::face::{Face, Kind, Service};
-use crate::fleet::Alike;
+use crate::face::{NodeSignature, GpusOfType, ServiceState};
+use crate::fleet::EquivalentNodes;
 use crate::links::Mask;
-use crate::machines::want_of;
-use crate::reason::{Away, Best};
+use crate::machines::gpu_request;
+use crate::reason::{UnavailableNodes, ClosestNode};
 
 /// What a machine must have, in the order of the checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -42,16 +42,16 @@ const STEPS: [Step; 6] = [Step::Gpus, Step::Devices, Step::Cores, Step::Memory, 
 #[derive(Default)]
 pub(crate) struct Survey<'a> {
     tallies: [Tally; STEPS.len()],
-    pub all: Room,
+    pub all: FittingNodes,
     /// By domain, if the gang must be in one.
-    pub rooms: BTreeMap<Path<'a>, Room>,
+    pub rooms: BTreeMap<Path<'a>, FittingNodes>,
     must_be_together: bool,
     pub unhealthy: u32,
 }
 
 /// Machines that pass every step.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Room {
+pub(crate) struct FittingNodes {
     pub able: u32,
     /// Of these, out of service by an operator.
     pub out: u32,
@@ -60,22 +60,22 @@ pub(crate) struct Room {
     pub sick: u32,
 }
 
-impl Room {
-    fn of(service: Service, is_sick: bool, machines: u32) -> Self {
+impl FittingNodes {
+    fn new(service: ServiceState, is_sick: bool, machines: u32) -> Self {
         let if_it_is = |what| if service == what { machines } else { 0 };
-        let sick = if is_sick { if_it_is(Service::In) } else { 0 };
-        Self { able: machines, out: if_it_is(Service::Out), silent: if_it_is(Service::Silent), sick }
+        let sick = if is_sick { if_it_is(ServiceState::In) } else { 0 };
+        Self { able: machines, out: if_it_is(ServiceState::Out), silent: if_it_is(ServiceState::Silent), sick }
     }
 
-    fn add(&mut self, more: Room) {
+    fn add(&mut self, more: FittingNodes) {
         self.able += more.able;
         self.out += more.out;
         self.silent += more.silent;
         self.sick += more.sick;
     }
 
-    pub fn away(&self) -> Away {
-        Away { out: self.out + self.silent, sick: self.sick }
+    pub fn away(&self) -> UnavailableNodes {
+        UnavailableNodes { out: self.out + self.silent, sick: self.sick }
     }
 
     pub fn in_service(self) -> u32 {
@@ -101,9 +101,9 @@ impl Tally {
         self.nearest.map(|(_, Reverse(node))| node)
     }
 
-    pub fn best(&self, state: &State) -> Best {
-        let Some((has, Reverse(node))) = self.nearest else { return Best::default() };
-        Best { node: state.nodes.get(&node).map_or_else(String::new, |node| node.value.name.clone()), has }
+    pub fn best(&self, state: &State) -> ClosestNode {
+        let Some((has, Reverse(node))) = self.nearest else { return ClosestNode::default() };
+        ClosestNode { node: state.nodes.get(&node).map_or_else(String::new, |node| node.value.name.clone()), has }
     }
 
     /// How much the nearest machine has.
@@ -114,18 +114,18 @@ impl Tally {
 
 /// A shape with the types that are examined: any of them will do on a machine. None for a shape without GPUs.
 #[derive(Clone, Copy)]
-pub(crate) struct Asked<'a> {
+pub(crate) struct SurveyQuery<'a> {
     pub shape: &'a Shape,
     pub types: &'a [GpuTypeId],
 }
 
-impl Asked<'_> {
+impl SurveyQuery<'_> {
     /// Counts these machines as if they were in service, healthy and empty. The job's selection has left out those with
     /// too few devices.
-    pub fn survey_idle<'a>(&self, state: &'a State, choices: &mut Choices, machines: &[Alike<'_>]) -> Survey<'a> {
+    pub fn survey_idle<'a>(&self, state: &'a State, choices: &mut GpuSelectionCache, machines: &[EquivalentNodes<'_>]) -> Survey<'a> {
         let mut survey = self.new_survey();
         // Many groups differ only in what is free.
-        let mut known: Option<(Mask, &Face, (Step, u64))> = None;
+        let mut known: Option<(Mask, &NodeSignature, (Step, u64))> = None;
         for alike in machines {
             let face = alike.face;
             let gpus = self.most(|gpu_type| face.kind(gpu_type).map_or(0, |kind| kind.present));
@@ -136,7 +136,7 @@ impl Asked<'_> {
             );
             known = Some((gpus, face, lack));
             if survey.count(alike, lack) {
-                let sound = |gpu_type| face.kind(gpu_type).map_or(0, Kind::healthy);
+                let sound = |gpu_type| face.kind(gpu_type).map_or(0, GpusOfType::healthy);
                 let most = self.types.iter().map(|gpu_type| sound(*gpu_type)).max().unwrap_or(0);
                 survey.add(state, self.shape, alike, most < self.shape.gpus_per_node());
             }
@@ -145,9 +145,9 @@ impl Asked<'_> {
     }
 
     /// Counts the machines in service as the plan has left them.
-    pub fn survey_now<'a>(&self, state: &'a State, choices: &mut Choices, machines: &[Alike<'_>]) -> Survey<'a> {
+    pub fn survey_now<'a>(&self, state: &'a State, choices: &mut GpuSelectionCache, machines: &[EquivalentNodes<'_>]) -> Survey<'a> {
         let mut survey = self.new_survey();
-        for alike in machines.iter().filter(|alike| alike.face.service == Service::In) {
+        for alike in machines.iter().filter(|alike| alike.face.service == ServiceState::In) {
             let face = alike.face;
             let gpus = self.most(|gpu_type| face.kind(gpu_type).map_or(0, |kind| kind.usable));
             let lack = match face.short_device(self.shape) {
@@ -178,8 +178,8 @@ impl Asked<'_> {
     fn first_lack(
         &self,
         state: &State,
-        choices: &mut Choices,
-        face: &Face,
+        choices: &mut GpuSelectionCache,
+        face: &NodeSignature,
         (gpus, cores, mem_mib): (Mask, u32, u64),
     ) -> (Step, u64) {
         if gpus.count_ones() < self.shape.gpus_per_node() {
@@ -192,7 +192,7 @@ impl Asked<'_> {
         if mem_mib < needs_mem_mib {
             return (Step::Memory, mem_mib);
         }
-        let Some(want) = want_of(self.shape) else { return (Step::Fits, 0) };
+        let Some(want) = gpu_request(self.shape) else { return (Step::Fits, 0) };
         match choices.choose(state, face.class, gpus, want) {
             Ok(_) => (Step::Fits, 0),
             Err(Shortage::Bandwidth { best_mbps }) => (Step::Links, (*best_mbps).into()),
@@ -202,13 +202,13 @@ impl Asked<'_> {
     }
 }
 
-fn count_of(alike: &Alike<'_>) -> u32 {
+fn count_of(alike: &EquivalentNodes<'_>) -> u32 {
     u32::try_from(alike.nodes.len()).unwrap_or(u32::MAX)
 }
 
 impl<'a> Survey<'a> {
     /// Counts machines at the first step that they fail. Returns true if they fail none.
-    fn count(&mut self, alike: &Alike<'_>, (lacks, has): (Step, u64)) -> bool {
+    fn count(&mut self, alike: &EquivalentNodes<'_>, (lacks, has): (Step, u64)) -> bool {
         let machines = count_of(alike);
         for (step, tally) in STEPS.into_iter().zip(&mut self.tallies) {
             if step == lacks {
@@ -225,21 +225,21 @@ impl<'a> Survey<'a> {
         STEPS.into_iter().zip(&self.tallies).find(|(_, tally)| tally.passed < needed)
     }
 
-    fn add(&mut self, state: &'a State, shape: &Shape, alike: &Alike<'_>, is_sick: bool) {
+    fn add(&mut self, state: &'a State, shape: &Shape, alike: &EquivalentNodes<'_>, is_sick: bool) {
         let service = alike.face.service;
-        self.all.add(Room::of(service, is_sick, count_of(alike)));
+        self.all.add(FittingNodes::new(service, is_sick, count_of(alike)));
         if !self.must_be_together {
             return;
         }
         for node in alike.nodes.iter().filter_map(|id| state.nodes.get(&id)) {
             if let Some(domain) = domain_for(&node.value, shape) {
-                self.rooms.entry(domain).or_default().add(Room::of(service, is_sick, 1));
+                self.rooms.entry(domain).or_default().add(FittingNodes::new(service, is_sick, 1));
             }
         }
     }
 
     /// The domain that comes nearest and how many machines it has, if the gang must be in one and none has enough.
-    pub fn short_domain(&self, needed: u32, count: impl Fn(Room) -> u32) -> Option<(String, u32)> {
+    pub fn short_domain(&self, needed: u32, count: impl Fn(FittingNodes) -> u32) -> Option<(String, u32)> {
         let counted = self.rooms.iter().map(|(domain, room)| (count(*room), domain));
         let most = counted.max_by_key(|(count, domain)| (*count, Reverse(*domain)));
         let (count, domain) = most.map_or((0, String::new()), |(count, domain)| (count, name_of(domain)));

@@ -1,5 +1,5 @@
 //! Bandwidth tables by class of machines. A table takes a linear program for each set of GPUs and depends on the class
-//! alone, so all clones of `Tables` share them.
+//! alone, so all clones of `BandwidthCache` share them.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -10,10 +10,10 @@ use crate::bandwidth::BandwidthTable;
 
 /// Clones share their tables.
 #[derive(Clone, Debug, Default)]
-pub struct Tables(Arc<Mutex<BTreeMap<Class, Arc<BandwidthTable>>>>);
+pub struct BandwidthCache(Arc<Mutex<BTreeMap<Class, Arc<BandwidthTable>>>>);
 
-impl Tables {
-    pub fn of(&self, class: &Class) -> Arc<BandwidthTable> {
+impl BandwidthCache {
+    pub fn for_class(&self, class: &Class) -> Arc<BandwidthTable> {
         let known = self.map().get(class).cloned();
         known.unwrap_or_else(|| {
             // Not under the lock: two callers that need the same table at once both make it.

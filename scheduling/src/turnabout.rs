@@ -8,29 +8,29 @@ use statemachine::settings::OrderBy;
 use statemachine::{JobId, NodeId, State, TaskKey};
 
 use crate::cache::Cache;
-use crate::earlier::Earlier;
+use crate::earlier::JobsAhead;
 use crate::obstacles::id_of;
 use crate::order::waiting_tenants;
-use crate::outlook::{Known, Look, STEPS, Start};
+use crate::outlook::{ForecastContext, TaskForecast, DEFAULT_BUDGET, Start};
 use crate::reason::span;
 use crate::why::Holder;
 
 /// Names the job of another tenant that may go before this one by then, or behind it, if that moves the start. `last`: the
 /// last to end of the jobs in `holders`.
-pub(crate) fn turnabout(
+pub(crate) fn order_change_note(
     state: &State,
     cache: &mut Cache,
-    known: Known<'_>,
+    known: ForecastContext<'_>,
     (task, job): (TaskKey, &Job),
-    (look, earlier): (&Look, &Earlier<'_>),
+    (look, earlier): (&TaskForecast, &JobsAhead<'_>),
     (last, holders): (JobId, &[Holder]),
 ) -> Option<String> {
     if state.meta.settings.planning.order == OrderBy::Fifo || waiting_tenants(state).nth(1).is_none() {
         return None;
     }
     let (then, last) = (without(state, holders), id_of(state, last));
-    let other = Look::at(&then, cache, known, task, (STEPS, false));
-    let by_then = Earlier::of(&then, (task, job), &other);
+    let other = TaskForecast::at(&then, cache, known, task, (DEFAULT_BUDGET, false));
+    let by_then = JobsAhead::new(&then, (task, job), &other);
     if other.start() < look.start() {
         let (passed, _) = earlier.only_here(&by_then, job)?;
         return Some(format!(

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use statemachine::command::PlacePart;
+use statemachine::command::PlacementPart;
 use statemachine::domain::Path;
 use statemachine::fit;
 use statemachine::record::{Job, Tenant};
@@ -13,17 +13,17 @@ use statemachine::spec::{JobSpec, Shape};
 use statemachine::{NodeId, State, TenantId};
 
 use crate::bottleneck::bottleneck;
-use crate::cycle::{Ask, Cycle};
+use crate::cycle::{PlacementKey, Cycle};
 use crate::domains::domain_for;
 use crate::holding::ENDLESS_MS;
 use crate::machines::Machines;
 use crate::order::is_within_guarantee;
 use crate::outcome::PlannedStart;
 use crate::owed::is_owed;
-use crate::precedence::First;
+use crate::precedence::HeadJob;
 use crate::reason::Reason;
-use crate::seats::{Seats, has_enough};
-use crate::selection::needs_of;
+use crate::seats::{Candidates, has_enough};
+use crate::selection::requirements_of;
 use crate::windows::Window;
 
 impl<'a> Cycle<'a> {
@@ -40,7 +40,7 @@ impl<'a> Cycle<'a> {
 
     /// Notes for the rest of the cycle that the shape has no room at this bar, and returns the reason. No machine has a
     /// seat for it from `full_from` on.
-    pub(crate) fn seatless(
+    pub(crate) fn mark_unplaceable(
         &mut self,
         asked: (&'a JobSpec, &'a Shape),
         bar: u64,
@@ -50,7 +50,7 @@ impl<'a> Cycle<'a> {
         let looks = self.looks_to_explain(shape);
         self.steps += looks;
         let reason = self.no_room(asked, bar, full_from);
-        self.failed.insert(Ask::new(self.machines.inside(), shape), (bar, reason.clone()));
+        self.failed.insert(PlacementKey::new(self.machines.inside(), shape), (bar, reason.clone()));
         reason
     }
 
@@ -82,16 +82,16 @@ impl<'a> Cycle<'a> {
     }
 
     /// Why a job waits that stands behind its tenant's first one: for that one only if there is room.
-    pub(crate) fn behind_first(&mut self, (spec, shape): (&'a JobSpec, &'a Shape), first: First) -> Arc<Reason> {
+    pub(crate) fn behind_first(&mut self, (spec, shape): (&'a JobSpec, &'a Shape), first: HeadJob) -> Arc<Reason> {
         let state = self.machines.state;
         if self.brief.is_none() {
             let look = || Arc::new(bottleneck(&self.machines, self.cache, shape));
-            let lack = self.lacks.entry(Ask::new(self.machines.inside(), shape)).or_insert_with(look).clone();
+            let lack = self.lacks.entry(PlacementKey::new(self.machines.inside(), shape)).or_insert_with(look).clone();
             if *lack != Reason::Soon {
-                return self.cuts.told(state, spec, lack);
+                return self.cuts.reason_as_requested(state, spec, lack);
             }
         }
-        let needs = needs_of(state, shape, self.cache.fleet.allowed(shape));
+        let needs = requirements_of(state, shape, self.cache.fleet.allowed(shape));
         let starts_in_ms = first.start_ms.map(|start_ms| start_ms.saturating_sub(state.meta.clock_ms));
         Arc::new(Reason::Reserved {
             needs,
@@ -104,9 +104,9 @@ impl<'a> Cycle<'a> {
     }
 
     /// Why the machines of the job's reservation could never run it, if that has not begun.
-    pub(crate) fn hopeless_inside(&mut self, spec: &'a JobSpec, shape: &'a Shape) -> Option<Arc<Reason>> {
+    pub(crate) fn infeasibility_in_reservation(&mut self, spec: &'a JobSpec, shape: &'a Shape) -> Option<Arc<Reason>> {
         let nodes = self.machines.window_nodes()?;
-        let ask = Ask::new(self.machines.inside(), shape);
+        let ask = PlacementKey::new(self.machines.inside(), shape);
         let reason = match self.failed.get(&ask) {
             Some((_, reason)) => reason.clone(),
             None => {
@@ -116,7 +116,7 @@ impl<'a> Cycle<'a> {
                 reason
             }
         };
-        reason.is_hopeless().then(|| self.cuts.told(self.machines.state, spec, reason))
+        reason.is_infeasible().then(|| self.cuts.reason_as_requested(self.machines.state, spec, reason))
     }
 
     /// Shapes are explained by groups of machines; those that must be in one domain or in a reservation, by single
@@ -124,7 +124,7 @@ impl<'a> Cycle<'a> {
     fn looks_to_explain(&mut self, shape: &Shape) -> u64 {
         let by_machine = shape.required_level().is_some() || self.machines.inside().is_some();
         let fleet = &mut self.cache.fleet;
-        if by_machine { fleet.machines() as u64 } else { fleet.looks(shape) }
+        if by_machine { fleet.machines() as u64 } else { fleet.scan_cost(shape) }
     }
 
     /// The planned starts at this bar or earlier.
@@ -149,7 +149,7 @@ impl<'a> Cycle<'a> {
         let now_ms = state.meta.clock_ms;
         let ends_ms = if self.brief.is_some() { None } else { self.ends_by(shape, bar) };
         let fits_ms = ends_ms.and_then(|ends_ms| ends_ms.saturating_sub(now_ms).checked_sub(spec.kill_grace_ms));
-        let needs = needs_of(state, shape, allowed);
+        let needs = requirements_of(state, shape, allowed);
         if let Some(window) = aside {
             return Arc::new(Reason::SetAside {
                 needs,
@@ -160,7 +160,7 @@ impl<'a> Cycle<'a> {
                 fits_ms,
             });
         }
-        let has_room = |part: &PlacePart| {
+        let has_room = |part: &PlacementPart| {
             let machine = self.machines.node(part.node);
             machine.is_some_and(|(node, alloc)| fit::room_for(node, alloc, shape).is_ok())
         };
@@ -183,7 +183,7 @@ impl<'a> Cycle<'a> {
         let times = self.machines.bars(bar.min(ENDLESS_MS - 1));
         // Before the first of them nothing is kept, and at each one less is left than before.
         let later = times.get(1..)?.partition_point(|until_ms| {
-            let (mut seats, _) = Seats::new(&self.machines, self.cache, shape, self.machines.bar(*until_ms));
+            let (mut seats, _) = Candidates::new(&self.machines, self.cache, shape, self.machines.bar(*until_ms));
             seats.pick(&self.cache.fleet, &VecDeque::new()).is_some()
         });
         times.get(later).copied()
@@ -191,7 +191,7 @@ impl<'a> Cycle<'a> {
 }
 
 /// The reason as this job is told it: no time limit is proposed if the job for which machines are kept may end this one.
-pub(crate) fn told_to(state: &State, job: &Job, reason: Arc<Reason>) -> Arc<Reason> {
+pub(crate) fn reason_for_job(state: &State, job: &Job, reason: Arc<Reason>) -> Arc<Reason> {
     let (first, fits) = match &*reason {
         Reason::Reserved { job, fits_ms: Some(fits), .. } => (state.jobs.get(job), *fits),
         _ => return reason,

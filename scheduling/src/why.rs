@@ -5,41 +5,41 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use statemachine::account::{QuotaHit, Resource};
-use statemachine::command::Place;
+use statemachine::command::TaskPlacement;
 use statemachine::fit;
-use statemachine::people::few;
+use statemachine::people::abbreviate_names;
 use statemachine::record::{Claim, Counts, Gpu, GpuHealth, Job, Lease, Node, NodeAdmin, Part};
 use statemachine::spec::Shape;
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 
 use crate::cache::Cache;
-pub use crate::changes::Change;
-use crate::changes::{self, changes};
-use crate::detour::Detour;
-use crate::earlier::Earlier;
+pub use crate::changes::Suggestion;
+use crate::changes::{self, suggest};
+use crate::detour::ReservationDelay;
+use crate::earlier::JobsAhead;
 use crate::earliest;
-use crate::entitled::Waiting;
+use crate::entitled::PendingJob;
 use crate::explain::reason_with;
-use crate::holding::{self, ENDLESS_MS, told_end_ms};
+use crate::holding::{self, ENDLESS_MS, reported_end_ms};
 use crate::line::Memory;
 use crate::order::{is_aged, waiting_task};
 use crate::outcome::PlannedStart;
-use crate::outlook::{Known, Look, STEPS, Start};
-use crate::owed::Owed;
+use crate::outlook::{ForecastContext, TaskForecast, DEFAULT_BUDGET, Start};
+use crate::owed::GuaranteedDemand;
 use crate::plan::is_kept;
 use crate::precedence;
-use crate::quota::{Planned, never_with_any_type};
-use crate::reason::{Best, Reason, is_never, span};
+use crate::quota::{PlannedUsage, never_with_any_type};
+use crate::reason::{ClosestNode, Reason, is_never, span};
 use crate::recall::recall;
-use crate::reprieve::Reprieve;
-use crate::turnabout::turnabout;
+use crate::reprieve::ProtectionExpiry;
+use crate::turnabout::order_change_note;
 
 /// Most holders that are named, the largest first.
-const HOLDERS: usize = 16;
+const MAX_LISTED_HOLDERS: usize = 16;
 /// Most machines out of service that are told with their reason.
-const OUT_OF_SERVICE: usize = 3;
+const MAX_LISTED_NODES: usize = 3;
 /// Most tenants that are named.
-const TENANTS: usize = 4;
+const MAX_LISTED_TENANTS: usize = 4;
 const DAY_MS: u64 = 24 * 3_600_000;
 
 /// The planner's answer for a waiting task.
@@ -54,9 +54,9 @@ pub struct Why {
     /// What both times take for granted.
     pub assumes: Vec<String>,
     /// Where it starts, if it starts now.
-    pub placed: Option<Place>,
+    pub placed: Option<TaskPlacement>,
     /// Sooner starts, the cheapest first.
-    pub changes: Vec<Change>,
+    pub changes: Vec<Suggestion>,
 }
 
 /// A part of a job that has what the task waits for.
@@ -90,18 +90,18 @@ pub fn why_after(
 ) -> Option<Why> {
     let Some((job, _)) = waiting_task(state, task) else {
         let reason = Arc::new(reason_with(state, cache, task, unheard)?);
-        return Some(Why::of(state, reason));
+        return Some(Why::from_reason(state, reason));
     };
     // The planner remembers for which jobs it keeps machines.
     let memory = last.unwrap_or_else(|| recall(state, cache, unheard));
-    let known = Known { unheard, memory: &memory };
-    let (mut look, shape) = (Look::at(state, cache, known, task, (STEPS, false)), state.cut_of(&job.spec));
+    let known = ForecastContext { unheard, memory: &memory };
+    let (mut look, shape) = (TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, false)), state.smallest_layout(&job.spec));
     let reason = match (&look.placed, look.reason.clone()) {
         (Some(_), _) => Arc::new(Reason::Soon),
         (None, Some(reason)) => {
             // The planner learns of some limits only once it has found room.
             let busy = reason.ends_with_time();
-            let on_all = || busy.then(|| Planned::default().hit_on_all_machines(state, job.tenant, &shape)).flatten();
+            let on_all = || busy.then(|| PlannedUsage::default().hit_on_all_machines(state, job.tenant, &shape)).flatten();
             let limit = never_with_any_type(state, job.tenant, &shape).or_else(on_all);
             look.start.take_if(|_| limit.is_some());
             limit.map_or(reason, Arc::new)
@@ -110,7 +110,7 @@ pub fn why_after(
         (None, None) => Arc::new(reason_with(state, cache, task, unheard)?),
     };
     let by_ms = look.start.as_ref().map_or(ENDLESS_MS, |start| start.start_ms);
-    let reprieve = reason.ends_for_room().then(|| Reprieve::of(state, cache, known, task, by_ms)).flatten();
+    let reprieve = reason.ends_for_room().then(|| ProtectionExpiry::find(state, cache, known, task, by_ms)).flatten();
     if let Some(reprieve) = &reprieve {
         look.start = Some(reprieve.start.clone());
     }
@@ -118,7 +118,7 @@ pub fn why_after(
     let soonest = match latest {
         Start::Now => Start::Now,
         _ if reason.outlasts_jobs() => Start::Unknown,
-        _ => Look::at(state, cache, known, task, (STEPS, true)).start(),
+        _ => TaskForecast::at(state, cache, known, task, (DEFAULT_BUDGET, true)).start(),
     };
     let outranked =
         if reprieve.is_some() { None } else { outranked(state, cache, known, (task, job), (&look, &reason)) };
@@ -137,32 +137,32 @@ pub fn why_after(
         None => unkept(state, (task.job, job), &look),
     };
     let ends_with_time = reason.ends_with_time();
-    let detour = if ends_with_time { Detour::of(state, cache, known, (task, job), &look) } else { None };
+    let detour = if ends_with_time { ReservationDelay::find(state, cache, known, (task, job), &look) } else { None };
     let before = (&*reason, detour.as_ref().and_then(|detour| detour.fits_ms));
     let changes = match latest {
         Start::Now => Vec::new(),
-        _ => changes(state, cache, known, (task, job), before, (latest, look.cut_short)),
+        _ => suggest(state, cache, known, (task, job), before, (latest, look.cut_short)),
     };
-    let earlier = Earlier::of(state, (task, job), &look);
+    let earlier = JobsAhead::new(state, (task, job), &look);
     let is_outranked = outranked.is_some();
-    let waiting = Waiting { state, unheard, task, job, shape: &shape, look: &look };
+    let waiting = PendingJob { state, unheard, task, job, shape: &shape, look: &look };
     let mut assumes: Vec<String> = outranked.into_iter().map(|(told, _)| told).collect();
-    assumes.extend(waiting.told(&reason, reprieve.as_ref()));
-    assumes.extend(reprieve.iter().flat_map(|reprieve| reprieve.told(state)));
+    assumes.extend(waiting.guarantee_note(&reason, reprieve.as_ref()));
+    assumes.extend(reprieve.iter().flat_map(|reprieve| reprieve.notes(state)));
     assumes.extend(assumptions(state, (task, job), (&look, &earlier), &holders));
     assumes.extend(detour.filter(|detour| !detour.is_in(&reason)).map(|detour| detour.to_string()));
     if look.start.is_some() && ends_with_time && !is_outranked {
-        assumes.push(earlier.granted(kept.is_none()));
+        assumes.push(earlier.assumptions(kept.is_none()));
     }
     if is_aged(state, task) && latest != Start::Now {
         let days = state.meta.settings.planning.aged_after_ms / DAY_MS;
         assumes.push(format!("it has waited for {days} days or more: only older jobs of its tenant go before it"));
     }
-    if let Some(more) = holders.len().checked_sub(HOLDERS).filter(|more| *more > 0) {
+    if let Some(more) = holders.len().checked_sub(MAX_LISTED_HOLDERS).filter(|more| *more > 0) {
         let have = if more == 1 { "job has" } else { "jobs have" };
-        assumes.push(format!("{more} more {have} what it waits for, beside the {HOLDERS} that are named"));
+        assumes.push(format!("{more} more {have} what it waits for, beside the {MAX_LISTED_HOLDERS} that are named"));
     }
-    let untold = || (ends_with_time && !is_outranked).then(|| untold(&look)).flatten();
+    let untold = || (ends_with_time && !is_outranked).then(|| unknown_start_note(&look)).flatten();
     assumes.extend(behind(state, &look, &holders).or_else(untold));
     if ends_with_time {
         assumes.extend(earlier.other_tenant(state, &memory, job));
@@ -172,7 +172,7 @@ pub fn why_after(
         assumes.extend(waiting.overtaken_by(last));
         let last = last.filter(|_| reprieve.is_none());
         let turn =
-            last.and_then(|last| turnabout(state, cache, known, (task, job), (&look, &earlier), (last, &holders)));
+            last.and_then(|last| order_change_note(state, cache, known, (task, job), (&look, &earlier), (last, &holders)));
         assumes.extend(turn);
         assumes.extend(waiting.ends_none().filter(|_| holders.iter().any(|holder| !holder.waits)));
         assumes.extend(waiting.ends_then());
@@ -181,7 +181,7 @@ pub fn why_after(
         assumes.extend(waiting.short_of_more(&reason));
     }
     assumes.extend(out_of_service((state, unheard), job, &reason, &changes));
-    holders.truncate(HOLDERS);
+    holders.truncate(MAX_LISTED_HOLDERS);
     assumes.extend(kept);
     assumes.extend(with_containers(state, job));
     Some(Why { reason, holders, soonest, latest, assumes, placed: look.placed, changes })
@@ -189,7 +189,7 @@ pub fn why_after(
 
 impl Why {
     /// For a task that waits for a time, a person or other jobs, not for the planner.
-    fn of(state: &State, reason: Arc<Reason>) -> Self {
+    fn from_reason(state: &State, reason: Arc<Reason>) -> Self {
         let soonest = match *reason {
             Reason::BeginTime { in_ms }
             | Reason::Backoff { in_ms, .. }
@@ -215,7 +215,7 @@ impl Why {
 fn holders(
     (state, unheard): (&State, &BTreeSet<NodeId>),
     (task, job): (TaskKey, &Job),
-    look: &Look,
+    look: &TaskForecast,
     reason: &Reason,
 ) -> Vec<Holder> {
     if look.placed.is_some() {
@@ -230,7 +230,7 @@ fn holders(
             let of_start: Vec<NodeId> = look.parts().iter().map(|part| part.node).collect();
             let nodes = if of_start.is_empty() { named.into_iter().collect() } else { of_start };
             let start_ms = look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
-            let shape = state.cut_of(&job.spec);
+            let shape = state.smallest_layout(&job.spec);
             let running =
                 nodes.iter().flat_map(|node| on_node((state, unheard), *node, start_ms, (task, &shape, look)));
             let mut found: Vec<Holder> = running.collect();
@@ -261,7 +261,7 @@ fn holders(
     holders
 }
 
-fn nearest(reason: &Reason) -> Option<&Best> {
+fn nearest(reason: &Reason) -> Option<&ClosestNode> {
     match reason {
         Reason::GpusBusy { best, .. }
         | Reason::DevicesBusy { best, .. }
@@ -279,11 +279,11 @@ fn on_node(
     (state, unheard): (&State, &BTreeSet<NodeId>),
     id: NodeId,
     start_ms: u64,
-    (task, shape, look): (TaskKey, &Shape, &Look),
+    (task, shape, look): (TaskKey, &Shape, &TaskForecast),
 ) -> Vec<Holder> {
     let tokens = state.allocs.get(&id).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
     let lease = |token: &Token| Some((*token, &state.leases.get(token)?.value));
-    let end_ms = |lease: &Lease| told_end_ms(state, unheard, lease);
+    let end_ms = |lease: &Lease| reported_end_ms(state, unheard, lease);
     let by_then = |lease: &Lease| end_ms(lease).is_none_or(|end| end <= start_ms);
     let mut ending: Vec<(Token, &Lease)> =
         tokens.iter().filter_map(lease).filter(|(_, lease)| by_then(lease)).collect();
@@ -312,7 +312,7 @@ fn on_node(
 }
 
 fn of_lease((state, unheard): (&State, &BTreeSet<NodeId>), lease: &Lease) -> Vec<Holder> {
-    let ends_ms = told_end_ms(state, unheard, lease);
+    let ends_ms = reported_end_ms(state, unheard, lease);
     let part = |part: &Part| Holder {
         job: lease.task.job,
         node: part.node,
@@ -327,7 +327,7 @@ fn of_lease((state, unheard): (&State, &BTreeSet<NodeId>), lease: &Lease) -> Vec
 }
 
 /// The parts of a job that the plan starts before this one.
-fn starting(place: &Place) -> impl Iterator<Item = Holder> + '_ {
+fn starting(place: &TaskPlacement) -> impl Iterator<Item = Holder> + '_ {
     place.parts.iter().map(|part| Holder {
         job: place.task.job,
         node: part.node,
@@ -341,7 +341,7 @@ fn starting(place: &Place) -> impl Iterator<Item = Holder> + '_ {
 }
 
 /// Of the jobs that wait and go first on these machines, the one that leaves them last.
-fn ahead(state: &State, look: &Look, reason: &Reason, nodes: &[NodeId]) -> Option<Holder> {
+fn ahead(state: &State, look: &TaskForecast, reason: &Reason, nodes: &[NodeId]) -> Option<Holder> {
     if !reason.ends_with_time() || matches!(reason, Reason::Reserved { .. }) {
         return None;
     }
@@ -365,7 +365,7 @@ fn ahead(state: &State, look: &Look, reason: &Reason, nodes: &[NodeId]) -> Optio
 }
 
 /// Of the running jobs the one that ends last, without those that will make room.
-fn last_to_end(state: &State, look: &Look, holders: &[Holder]) -> Option<JobId> {
+fn last_to_end(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<JobId> {
     let victims = look.start.iter().flat_map(|start| &start.victims).filter_map(|token| state.leases.get(token));
     let victims: BTreeSet<JobId> = victims.map(|lease| lease.value.task.job).collect();
     let running = holders.iter().filter(|holder| !holder.waits && !victims.contains(&holder.job));
@@ -405,7 +405,7 @@ fn of_license((state, unheard): (&State, &BTreeSet<NodeId>), name: &str) -> Vec<
 fn assumptions(
     state: &State,
     (task, job): (TaskKey, &Job),
-    (look, earlier): (&Look, &Earlier<'_>),
+    (look, earlier): (&TaskForecast, &JobsAhead<'_>),
     holders: &[Holder],
 ) -> Vec<String> {
     let mut assumes = Vec::new();
@@ -436,7 +436,7 @@ fn assumptions(
 }
 
 /// Names the job without a time limit that goes first, if that is why no latest start can be told.
-fn behind(state: &State, look: &Look, holders: &[Holder]) -> Option<String> {
+fn behind(state: &State, look: &TaskForecast, holders: &[Holder]) -> Option<String> {
     let is_endless = |holder: &&Holder| holder.waits && length_ms(state, holder.job).is_none();
     let first = holders.iter().find(is_endless).filter(|_| look.start() == Start::Unknown)?.job;
     let gpus = match holders.iter().filter(|holder| holder.job == first).map(|holder| holder.gpus).sum::<u32>() {
@@ -448,7 +448,7 @@ fn behind(state: &State, look: &Look, holders: &[Holder]) -> Option<String> {
 }
 
 /// Why no start was found, where no single job or tenant is the cause.
-fn untold(look: &Look) -> Option<String> {
+fn unknown_start_note(look: &TaskForecast) -> Option<String> {
     let why = match look.cut_short || look.reason.is_none() {
         true => "too many jobs wait before it",
         false => "what it needs goes to other jobs or a reservation first, with no known end",
@@ -461,14 +461,14 @@ fn untold(look: &Look) -> Option<String> {
 fn outranked(
     state: &State,
     cache: &mut Cache,
-    known: Known<'_>,
+    known: ForecastContext<'_>,
     (task, job): (TaskKey, &Job),
-    (look, reason): (&Look, &Reason),
-) -> Option<(String, Look)> {
+    (look, reason): (&TaskForecast, &Reason),
+) -> Option<(String, TaskForecast)> {
     if look.placed.is_some() || !reason.ends_with_time() || kept_start(state, job, look) {
         return None;
     }
-    let others = Owed::of(state).others(state, job.tenant, &BTreeMap::new());
+    let others = GuaranteedDemand::new(state).others(state, job.tenant, &BTreeMap::new());
     if others.is_empty() {
         return None;
     }
@@ -477,12 +477,12 @@ fn outranked(
         // Not removed: room that is being made for their jobs keeps its known end.
         equal.tenants.update(id, |tenant| tenant.policy.guaranteed.values_mut().for_each(|most| *most = 0));
     }
-    let start_ms = |look: &Look| look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
-    let alone = Look::at(&equal, cache, known, task, (STEPS, false));
+    let start_ms = |look: &TaskForecast| look.start.as_ref().map_or(u64::MAX, |start| start.start_ms);
+    let alone = TaskForecast::at(&equal, cache, known, task, (DEFAULT_BUDGET, false));
     if alone.placed.is_none() && start_ms(&alone) >= start_ms(look) {
         return None;
     }
-    let within = precedence::within(state, job, &state.cut_of(&job.spec), &mut 0);
+    let within = precedence::within(state, job, &state.smallest_layout(&job.spec), &mut 0);
     if let Some((within_ms, _)) = within.filter(|_| known.memory.planned.contains(&task.job)) {
         let told = format!(
             "its tenant's jobs behind it wait until it is within the guarantee, in {} at the latest; jobs that borrow then make room",
@@ -490,8 +490,8 @@ fn outranked(
         );
         return Some((told, alone));
     }
-    let mut names: Vec<&str> = others.iter().map(|(_, tenant, _)| tenant.name.as_str()).take(TENANTS).collect();
-    if others.len() > TENANTS {
+    let mut names: Vec<&str> = others.iter().map(|(_, tenant, _)| tenant.name.as_str()).take(MAX_LISTED_TENANTS).collect();
+    if others.len() > MAX_LISTED_TENANTS {
         names.push("...");
     }
     let why = "tenants that have jobs waiting are guaranteed the GPUs that it would need";
@@ -499,15 +499,15 @@ fn outranked(
 }
 
 /// Machines are kept for the start that was found.
-fn kept_start(state: &State, job: &Job, look: &Look) -> bool {
+fn kept_start(state: &State, job: &Job, look: &TaskForecast) -> bool {
     look.start.as_ref().is_some_and(|start| {
-        let start = earliest::Start { at_ms: start.start_ms, parts: start.parts.clone() };
+        let start = earliest::FutureStart { at_ms: start.start_ms, parts: start.parts.clone() };
         is_kept(state, job, &start)
     })
 }
 
 /// Says that no machines are kept for the job, because its start is far away or unknown.
-fn unkept(state: &State, (task, job): (JobId, &Job), look: &Look) -> Option<String> {
+fn unkept(state: &State, (task, job): (JobId, &Job), look: &TaskForecast) -> Option<String> {
     let told = look.start.as_ref()?;
     if kept_start(state, job, look) {
         return None;
@@ -526,7 +526,7 @@ fn unkept(state: &State, (task, job): (JobId, &Job), look: &Look) -> Option<Stri
 fn with_containers(state: &State, job: &Job) -> Option<String> {
     job.spec.shape.machines.as_ref().filter(|selector| selector.containers)?;
     let able = state.nodes.iter().filter(|(_, node)| node.value.runs_containers());
-    let names = few(able.map(|(_, node)| node.value.name.as_str()));
+    let names = abbreviate_names(able.map(|(_, node)| node.value.name.as_str()));
     (!names.is_empty()).then(|| format!("only machines that run containers can take it: {names}"))
 }
 
@@ -535,16 +535,16 @@ fn out_of_service(
     (state, unheard): (&State, &BTreeSet<NodeId>),
     job: &Job,
     reason: &Reason,
-    changes: &[Change],
+    changes: &[Suggestion],
 ) -> Vec<String> {
-    let shape = state.cut_of(&job.spec);
+    let shape = state.smallest_layout(&job.spec);
     let could_run = |id: &NodeId, node: &Node| {
         let is_in_service = node.admin == NodeAdmin::Ready && !unheard.contains(id);
         let gpus = if is_in_service { fit::present_gpus } else { fit::healthy_gpus };
         let has_enough = gpus(node, &shape.gpu_types).count_ones() >= shape.gpus_per_node();
         reason.lacks_machines() && shape.allows(node) && has_enough
     };
-    let returns = changes.iter().filter_map(|change| change.ask.strip_prefix(changes::RESUME));
+    let returns = changes.iter().filter_map(|change| change.ask.strip_prefix(changes::RESUME_COMMAND));
     let returns: Vec<NodeId> = returns.filter_map(|name| state.index.node_by_name.get(name).copied()).collect();
     let others = state.nodes.iter().filter(|(id, node)| !returns.contains(id) && could_run(id, &node.value));
     let others = others.map(|(id, _)| *id);
@@ -556,7 +556,7 @@ fn out_of_service(
             NodeAdmin::Ready => sick(node, &shape),
         }
     });
-    told.take(returns.len().max(OUT_OF_SERVICE)).collect()
+    told.take(returns.len().max(MAX_LISTED_NODES)).collect()
 }
 
 /// The faults of a machine that would run the job if all its GPUs were healthy, and what ends them.

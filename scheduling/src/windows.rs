@@ -2,7 +2,7 @@
 //! reservation starts only there and then. For other jobs the machines are taken during the window.
 //! `statemachine::reservation` has the rules.
 
-use statemachine::command::PlacePart;
+use statemachine::command::PlacementPart;
 use statemachine::fit;
 use statemachine::record::{Node, Reservation};
 use statemachine::spec::JobSpec;
@@ -20,7 +20,7 @@ pub(crate) struct Window<'a> {
 }
 
 /// Sorted by id.
-pub(crate) fn of_state(state: &State) -> Vec<Window<'_>> {
+pub(crate) fn from_state(state: &State) -> Vec<Window<'_>> {
     let windows = state.reservations.iter().map(|(_, record)| {
         let (from_ms, until_ms) = state.window_ms(record);
         Window { record, from_ms, until_ms }
@@ -29,9 +29,9 @@ pub(crate) fn of_state(state: &State) -> Vec<Window<'_>> {
 }
 
 /// All that a machine has.
-pub(crate) fn whole(id: NodeId, node: &Node) -> PlacePart {
+pub(crate) fn whole(id: NodeId, node: &Node) -> PlacementPart {
     let slots = node.gpus.len().min(fit::MAX_GPUS);
-    PlacePart {
+    PlacementPart {
         node: id,
         epoch: node.epoch,
         gpu_order: (0..slots).filter_map(|slot| u8::try_from(slot).ok()).collect(),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use scheduling::bandwidth::{BandwidthTable, NO_COMMUNICATION};
-use scheduling::choose::{Shortage, Want, choose, subsets};
+use scheduling::choose::{Shortage, GpuRequest, choose, subsets};
 use scheduling::links::{Links, Mask, first, slots};
 use scheduling::points::{choose_by_points, points};
 use statemachine::record::{Class, Nic, PciClass};
@@ -217,7 +217,7 @@ proptest! {
         let links = table.links();
         let free = Mask::from(free) & links.all();
         for gpus in 1..=u32::from(class.gpus) {
-            let want = Want { gpus, several_nodes, min_mbps: 0 };
+            let want = GpuRequest { gpus, several_nodes, min_mbps: 0 };
             let all = subsets(free, gpus);
             let choice = match choose(&table, free, want) {
                 Err(shortage) => {
@@ -246,10 +246,10 @@ proptest! {
 
             // One more than the best there is can't be had; the best there is, can.
             let most = all.iter().map(|set| table.mbps(*set)).max().unwrap();
-            let exactly = choose(&table, free, Want { min_mbps: most, ..want });
+            let exactly = choose(&table, free, GpuRequest { min_mbps: most, ..want });
             prop_assert_eq!(exactly.map(|choice| choice.mbps), Ok(most));
             if gpus > 1 {
-                let more = choose(&table, free, Want { min_mbps: most + 1, ..want });
+                let more = choose(&table, free, GpuRequest { min_mbps: most + 1, ..want });
                 prop_assert_eq!(more, Err(Shortage::Bandwidth { best_mbps: most }));
             }
         }
@@ -316,7 +316,7 @@ fn sixteen() -> Class {
 fn sixteen_gpus_without_a_switch_are_grown_from_the_best_pair() {
     let table = BandwidthTable::new(&sixteen());
     let pick = |free: Mask, gpus: u32| {
-        let choice = choose(&table, free, Want { gpus, several_nodes: false, min_mbps: 0 }).unwrap();
+        let choice = choose(&table, free, GpuRequest { gpus, several_nodes: false, min_mbps: 0 }).unwrap();
         (slots(choice.set).collect::<Vec<_>>(), choice.mbps)
     };
     assert_eq!(pick(first(16), 2), (vec![0, 1], 48_000));
@@ -335,7 +335,7 @@ fn a_switched_machine_is_flat_and_only_sockets_decide() {
     class.nvlink_mbps_per_link = 20_000;
     let table = BandwidthTable::new(&class);
     let free = first(16) & !0b111;
-    let choice = choose(&table, free, Want { gpus: 6, several_nodes: false, min_mbps: 0 }).unwrap();
+    let choice = choose(&table, free, GpuRequest { gpus: 6, several_nodes: false, min_mbps: 0 }).unwrap();
     assert_eq!((slots(choice.set).collect::<Vec<_>>(), choice.mbps), ((8..14).collect(), 120_000));
 }
 
@@ -363,6 +363,6 @@ fn fewer_sockets_go_before_shorter_distances() {
     let (one_socket, switch) = (0b00111, 0b11001);
     assert_eq!(table.mbps(one_socket), table.mbps(switch));
     assert!(table.links().distance(one_socket) > table.links().distance(switch));
-    let choice = choose(&table, first(5), Want { gpus: 3, several_nodes: false, min_mbps: 0 }).unwrap();
+    let choice = choose(&table, first(5), GpuRequest { gpus: 3, several_nodes: false, min_mbps: 0 }).unwrap();
     assert_eq!(choice.set, one_socket);
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use scheduling::bandwidth::BandwidthTable;
-use scheduling::choose::{Want, choose, subsets};
+use scheduling::choose::{GpuRequest, choose, subsets};
 use scheduling::links::{Mask, first, slots};
 use serde_json::Value;
 use statemachine::record::{Class, Nic, PciClass};
@@ -122,7 +122,7 @@ fn every_published_matrix_gets_its_best_sets_and_bandwidths() {
         let table = BandwidthTable::new(&class_of(facts));
         let all = first(table.links().gpus());
         for (k, optimal) in facts["optimal"].as_object().unwrap() {
-            let want = Want { gpus: k.parse().unwrap(), several_nodes: false, min_mbps: 0 };
+            let want = GpuRequest { gpus: k.parse().unwrap(), several_nodes: false, min_mbps: 0 };
             let choice = choose(&table, all, want).unwrap();
             if want.gpus == 1 {
                 let any = optimal["preferred_any_of"].as_array().unwrap();
@@ -144,7 +144,7 @@ fn every_published_matrix_gets_its_best_sets_and_bandwidths() {
             let order: Mask = choice.order.iter().map(|slot| 1u128 << slot).sum();
             assert_eq!(order, choice.set, "{name} k={k}: the ring holds each GPU once");
             if let Some(sets) = sets(&optimal["nearest_to_nic"]) {
-                let choice = choose(&table, all, Want { several_nodes: true, ..want }).unwrap();
+                let choice = choose(&table, all, GpuRequest { several_nodes: true, ..want }).unwrap();
                 assert!(
                     sets.contains(&choice.set),
                     "{name} k={k} over machines: {choice:?}, {:?}",

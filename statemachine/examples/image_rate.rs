@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use statemachine::record::*;
 use statemachine::spec::{Retry, Shape};
-use statemachine::storage::{self, BEHIND_RECORDS, CUT_MS, CUT_RECORDS, Cut, LogBounds, Persisted};
+use statemachine::storage::{self, MAX_UNFLUSHED_RECORDS, FLUSH_INTERVAL_MS, FLUSH_THRESHOLD_RECORDS, FlushBatch, LogBounds, Persisted};
 use statemachine::*;
 
 /// Commands of an entry under load.
@@ -103,7 +103,7 @@ fn replica(options: &Options, number: u64) -> Tally {
     let _ = std::fs::remove_dir_all(&dir);
     let recovered = storage::open(&dir, LogBounds::default()).expect("an empty directory");
     let (mut state, image) = (recovered.state, recovered.image);
-    let (to_image, cuts) = sync_channel::<Cut>(1);
+    let (to_image, cuts) = sync_channel::<FlushBatch>(1);
     let (to_apply, done) = sync_channel::<(Persisted, u64)>(1);
     let writer = std::thread::spawn(move || {
         while let Ok(cut) = cuts.recv() {
@@ -119,16 +119,16 @@ fn replica(options: &Options, number: u64) -> Tally {
     while start.elapsed() < Duration::from_secs(options.seconds) {
         if let Ok((persisted, ms)) = done.try_recv() {
             writing = false;
-            state.cut_written(&persisted);
+            state.finish_flush(&persisted);
             tally.count(&persisted, ms);
         }
-        let uncut = state.uncut();
-        if !writing && (uncut >= CUT_RECORDS || last_cut.elapsed().as_millis() as u64 >= CUT_MS) {
+        let uncut = state.unflushed();
+        if !writing && (uncut >= FLUSH_THRESHOLD_RECORDS || last_cut.elapsed().as_millis() as u64 >= FLUSH_INTERVAL_MS) {
             (last_cut, writing) = (Instant::now(), true);
-            to_image.send(state.cut()).expect("the writer is alive");
+            to_image.send(state.begin_flush()).expect("the writer is alive");
         }
         let ahead = options.rate > 0 && tally.jobs > start.elapsed().as_millis() as u64 * options.rate / 1_000;
-        if uncut >= BEHIND_RECORDS || ahead {
+        if uncut >= MAX_UNFLUSHED_RECORDS || ahead {
             tally.refused_ms += u64::from(!ahead);
             std::thread::sleep(Duration::from_millis(1));
             continue;
@@ -146,7 +146,7 @@ fn replica(options: &Options, number: u64) -> Tally {
         tally.count(&persisted, ms);
     }
     // The rest is part of the time: a rate counts only what is on disk.
-    to_image.send(state.cut()).expect("the writer is alive");
+    to_image.send(state.begin_flush()).expect("the writer is alive");
     let (persisted, ms) = done.recv().expect("the writer is alive");
     tally.count(&persisted, ms);
     tally.seconds = start.elapsed().as_secs_f64();
@@ -185,7 +185,7 @@ fn archive(state: &mut State, id: JobId) {
     let (Some(job), Some(body)) = (state.jobs.remove(&id), state.bodies.remove(&id)) else { return };
     let bucket = (state.meta.clock_ms / 3_600_000) as u32;
     let row = HistoryRow { id, job: (*job).clone(), body: (*body).clone(), task: None, bucket };
-    let (hash, bytes) = storage::weigh(&row);
+    let (hash, bytes) = storage::hash_and_size(&row);
     let mut sums = state.buckets.get(&bucket).copied().unwrap_or_default();
     sums.rows += 1;
     sums.bytes += bytes;

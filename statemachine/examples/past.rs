@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use statemachine::command::{
-    PartReport, Place, PlacePart, Plan, RankExit, RegisterNode, Report, ReportItem, SubmitJob, default_retry,
+    PartReport, TaskPlacement, PlacementPart, Plan, RankExit, RegisterNode, Report, ReportItem, SubmitJob, default_retry,
 };
 use statemachine::record::{Class, Exit, ExitCause, KillStrength, LogPosition, StoredReply};
 use statemachine::spec::{Body, JobSpec, Retry, Shape};
@@ -45,8 +45,8 @@ fn main() {
     let mut past = Past { clock_ms: state.meta.clock_ms, wall_ms: now_ms - (SPAN_MS + linger_ms) as i64, state };
     let write = |past: &mut Past| {
         past.state.digest();
-        let persisted = image.write(past.state.cut()).expect("a working disk");
-        past.state.cut_written(&persisted);
+        let persisted = image.write(past.state.begin_flush()).expect("a working disk");
+        past.state.finish_flush(&persisted);
     };
     let Reply::Registered { node, epoch } = past.one(Command::RegisterNode(Box::new(machine()))) else {
         panic!("no registration");
@@ -58,8 +58,8 @@ fn main() {
         let place = |reply: Reply| {
             let Reply::Stored(StoredReply::Job(job)) = reply else { panic!("{reply:?}") };
             let (gpu_order, devices) = Default::default();
-            let part = PlacePart { node, epoch, gpu_order, cores_by_numa: vec![1], mem_mib: 1_024, devices };
-            Place { task: TaskKey::only(job), attempt: 1, parts: vec![part] }
+            let part = PlacementPart { node, epoch, gpu_order, cores_by_numa: vec![1], mem_mib: 1_024, devices };
+            TaskPlacement { task: TaskKey::only(job), attempt: 1, parts: vec![part] }
         };
         let places = past.apply(submissions).into_iter().map(place).collect();
         let Reply::Plan(answers) = past.one(Command::Plan(Plan { base_index: 0, places })) else { panic!("no plan") };

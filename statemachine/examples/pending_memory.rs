@@ -55,7 +55,7 @@ fn main() {
         }
         // As after a digest and a cut of the image: nothing is noted as changed.
         state.digest();
-        drop(state.cut());
+        drop(state.begin_flush());
         let now = HELD.load(Ordering::Relaxed);
         let each = (now - held) / JOBS as usize;
         held = now;

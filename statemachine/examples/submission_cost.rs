@@ -9,7 +9,7 @@ use jobs::{plain_body, submission, wall_ms};
 use rustix::time::{ClockId, clock_gettime};
 use statemachine::settings::Settings;
 use statemachine::spec::Body;
-use statemachine::storage::{self, CUT_RECORDS, LogBounds, codec};
+use statemachine::storage::{self, FLUSH_THRESHOLD_RECORDS, LogBounds, codec};
 use statemachine::{Entry, LEVEL, Outcome, State};
 
 #[global_allocator]
@@ -40,10 +40,10 @@ fn measure(job: &str, body: &Body) {
             let outcomes = state.apply_logged(codec::read_entry(&bytes).expect("just encoded")).expect("a known level");
             assert!(outcomes.iter().all(|outcome| matches!(outcome, Outcome::Done(_))), "{outcomes:?}");
         });
-        if state.uncut() >= CUT_RECORDS || first + ENTRY == JOBS {
+        if state.unflushed() >= FLUSH_THRESHOLD_RECORDS || first + ENTRY == JOBS {
             image_us += cpu_us(|| {
-                let persisted = image.write(state.cut()).expect("a working disk");
-                state.cut_written(&persisted);
+                let persisted = image.write(state.begin_flush()).expect("a working disk");
+                state.finish_flush(&persisted);
             });
         }
     }

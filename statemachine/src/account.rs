@@ -9,17 +9,17 @@ pub use crate::record::{Amounts, Ceiling, Policy, Tenant, Usage};
 use crate::state::State;
 
 /// Default limit on one user's waiting jobs in a tenant: a tenth of the jobs that the cluster has room for.
-pub const USER_PENDING: u64 = 100_000;
+pub const DEFAULT_MAX_PENDING_PER_USER: u64 = 100_000;
 /// Levels in the tree of tenants.
-pub const DEPTH: usize = 8;
+pub const MAX_TENANT_DEPTH: usize = 8;
 /// Steps in which past usage decays over one half-life.
-const STEPS: u64 = 256;
+const DECAY_STEPS: u64 = 256;
 
 impl Usage {
     /// The usage at a later time, if `used` was in use since it was last counted.
     pub fn at(mut self, now_ms: u64, used: &Amounts, half_life_ms: u64) -> Self {
         let since_ms = now_ms.saturating_sub(self.at_ms);
-        let step_ms = (half_life_ms / STEPS).max(1);
+        let step_ms = (half_life_ms / DECAY_STEPS).max(1);
         let steps = now_ms.saturating_sub(self.decayed_ms) / step_ms;
         let later = |sum: u64, used: u64| decay(sum, steps).saturating_add(decayed_use(used, since_ms, step_ms));
         self.gpu_ms = later(self.gpu_ms, used.all_gpus());
@@ -37,7 +37,7 @@ impl Usage {
         self.gpu_ms = self.gpu_ms.saturating_add(used.all_gpus().saturating_mul(since));
         self.core_ms = self.core_ms.saturating_add(u64::from(used.cores).saturating_mul(since));
         self.at_ms = self.at_ms.max(now_ms);
-        let step_ms = (half_life_ms / STEPS).max(1);
+        let step_ms = (half_life_ms / DECAY_STEPS).max(1);
         let steps = now_ms.saturating_sub(self.decayed_ms) / step_ms;
         self.gpu_ms = decay(self.gpu_ms, steps);
         self.core_ms = decay(self.core_ms, steps);
@@ -70,7 +70,7 @@ fn decay(value: u64, steps: u64) -> u64 {
         4_271_772_685,
         4_283_353_945,
     ];
-    let Some(mut left) = u32::try_from(steps / STEPS).ok().and_then(|halves| value.checked_shr(halves)) else {
+    let Some(mut left) = u32::try_from(steps / DECAY_STEPS).ok().and_then(|halves| value.checked_shr(halves)) else {
         return 0;
     };
     for (bit, root) in ROOTS.iter().enumerate() {
@@ -153,8 +153,8 @@ impl State {
     }
 
     /// Limit on the waiting jobs of one user of this tenant; 0 = no limit.
-    pub fn most_pending_of_user(&self, tenant: &Tenant) -> u64 {
-        let default = if self.meta.level < 2 { 0 } else { USER_PENDING };
+    pub fn max_pending_per_user(&self, tenant: &Tenant) -> u64 {
+        let default = if self.meta.level < 2 { 0 } else { DEFAULT_MAX_PENDING_PER_USER };
         tenant.policy.max_pending_per_user.unwrap_or(default)
     }
 
@@ -167,7 +167,7 @@ impl State {
             next = tenant.parent;
             Some((id, tenant))
         })
-        .take(DEPTH)
+        .take(MAX_TENANT_DEPTH)
     }
 
     /// The bound of the tenant, or of one above it, that `asks` would exceed. `planned` counts as used, in addition to
@@ -226,7 +226,7 @@ impl State {
     /// Takes a closed lease off the counts of its tenant and those above it, with the time that it was held for an agent
     /// that was away. It was charged from `charged_from_ms` on, which is before its grant if that was corrected for clock skew.
     pub(crate) fn discharge(&mut self, tenant: TenantId, lease: &Lease, charged_from_ms: u64) {
-        let (since_ms, step_ms) = (self.since_end_ms(lease), (self.meta.settings.usage_half_life_ms / STEPS).max(1));
+        let (since_ms, step_ms) = (self.since_end_ms(lease), (self.meta.settings.usage_half_life_ms / DECAY_STEPS).max(1));
         let refund = |used: u64| {
             let use_from = |from_ms: u64| decayed_use(used, self.meta.real_ms().saturating_sub(from_ms), step_ms);
             let skew = use_from(charged_from_ms).saturating_sub(use_from(lease.taken_ms()));
@@ -242,7 +242,7 @@ impl State {
     }
 
     /// Counts GPU time in a partner cluster towards the share of the tenant and those above it.
-    pub(crate) fn charge_abroad(&mut self, tenant: TenantId, gpu_ms: u64) {
+    pub(crate) fn charge_remote(&mut self, tenant: TenantId, gpu_ms: u64) {
         if gpu_ms > 0 {
             self.account(tenant, |own, _| own.usage.gpu_ms = own.usage.gpu_ms.saturating_add(gpu_ms));
         }

@@ -9,20 +9,20 @@ use crate::ctx::Ctx;
 use crate::event::Change;
 use crate::id::*;
 use crate::record::*;
-pub use crate::record::{Array, ArrayRole, Element, Paced, Progress};
+pub use crate::record::{Array, ArrayRole, Element, DependencyProgress, Progress};
 use crate::settings::Settings;
 use crate::state::State;
 
 /// Most tasks of one array.
-pub const TASKS: u64 = 10_000_000;
+pub const MAX_TASKS: u64 = 10_000_000;
 /// Most ranges of one array.
-pub const RANGES: usize = 64;
+pub const MAX_RANGES: usize = 64;
 
 impl Progress {
     /// Tasks that may start now, beside those that have begun.
     pub fn room(&self, array: &Array, settings: &Settings) -> u32 {
         let freed = self.paced.map_or(u32::MAX, |paced| self.waiting_below(paced.freed));
-        array.most_open(settings).saturating_sub(self.open).min(self.unheld(array)).min(freed)
+        array.max_open(settings).saturating_sub(self.open).min(self.unheld(array)).min(freed)
     }
 
     pub(crate) fn count(&mut self, outcome: TaskOutcome, tasks: u32) {
@@ -39,12 +39,12 @@ impl Progress {
 
 impl Array {
     /// Why this is no valid array.
-    pub fn wrong(&self) -> Option<String> {
+    pub fn validation_error(&self) -> Option<String> {
         if self.ranges.is_empty() {
             return Some("array names no index".into());
         }
-        if self.ranges.len() > RANGES {
-            return Some(format!("array has {} ranges, the limit is {RANGES}", self.ranges.len()));
+        if self.ranges.len() > MAX_RANGES {
+            return Some(format!("array has {} ranges, the limit is {MAX_RANGES}", self.ranges.len()));
         }
         if let Some((first, last)) = self.ranges.iter().find(|(first, last)| last < first) {
             return Some(format!("array has the range {first}-{last}, which ends before it begins"));
@@ -56,11 +56,11 @@ impl Array {
             ));
         }
         let count = self.count();
-        (count > TASKS).then(|| format!("array has {count} tasks, the limit is {TASKS}"))
+        (count > MAX_TASKS).then(|| format!("array has {count} tasks, the limit is {MAX_TASKS}"))
     }
 
     /// Tasks that may be open at a time.
-    pub fn most_open(&self, settings: &Settings) -> u32 {
+    pub fn max_open(&self, settings: &Settings) -> u32 {
         if self.throttle == 0 { settings.array_open } else { self.throttle.min(settings.array_open) }
     }
 }
@@ -191,7 +191,7 @@ impl State {
             request: None,
             // After a retry or preemption the task comes before those that have not started.
             seq: array.seq.saturating_sub(1),
-            rare: Some(Box::new(Rare { role: Some(ArrayRole::Task(element)), ..Rare::default() })),
+            rare: Some(Box::new(JobExtras { role: Some(ArrayRole::Task(element)), ..JobExtras::default() })),
             unmet: 0,
             ..array.clone()
         };
@@ -203,7 +203,7 @@ impl State {
         self.change_job(ctx, array, |state, _| {
             state.jobs.update(&array, |job| job.value.progress_mut().map(Progress::begin_next));
         });
-        ctx.tell(Change::JobSubmitted { job: task });
+        ctx.emit(Change::JobSubmitted { job: task });
     }
 
     /// Inserts the record of a task that becomes a job. Must run inside `change_job` of the task.
@@ -216,7 +216,7 @@ impl State {
     pub(crate) fn count_ended(&mut self, ctx: &mut Ctx<'_>, array: JobId, outcome: TaskOutcome) {
         self.change_job(ctx, array, |state, ctx| {
             let most = state.jobs.get(&array).and_then(|job| job.value.spec.array());
-            let most = most.map_or(0, |array| array.most_open(&state.meta.settings));
+            let most = most.map_or(0, |array| array.max_open(&state.meta.settings));
             state.jobs.update(&array, |job| {
                 if let Some(progress) = job.value.progress_mut() {
                     progress.open = progress.open.saturating_sub(1);
@@ -300,7 +300,7 @@ mod tests {
     #[test]
     fn indexes_and_places_are_each_others_inverse() {
         let array = array(&[(3, 5), (9, 9), (4_294_967_290, u32::MAX)]);
-        assert_eq!((array.tasks(), array.wrong()), (10, None));
+        assert_eq!((array.tasks(), array.validation_error()), (10, None));
         for nth in 0..array.tasks() {
             let index = array.index_of(nth).expect("a task");
             assert_eq!(array.nth_of(index), Some(nth));
@@ -310,14 +310,14 @@ mod tests {
 
     #[test]
     fn what_is_no_array_is_told() {
-        let wrong = |ranges: &[(u32, u32)]| array(ranges).wrong().unwrap_or_default();
+        let wrong = |ranges: &[(u32, u32)]| array(ranges).validation_error().unwrap_or_default();
         assert_eq!(wrong(&[]), "array names no index");
         assert_eq!(wrong(&[(2, 1)]), "array has the range 2-1, which ends before it begins");
         assert_eq!(wrong(&[(1, 1), (1, 1)]), "array has the range 1-1 behind 1-1, must rise and name each index once");
         assert_eq!(wrong(&[(0, 5), (5, 9)]), "array has the range 5-9 behind 0-5, must rise and name each index once");
         assert_eq!(wrong(&[(0, 10_000_000)]), "array has 10000001 tasks, the limit is 10000000");
         assert_eq!(wrong(&[(0, u32::MAX)]), "array has 4294967296 tasks, the limit is 10000000");
-        assert_eq!(array(&[(0, 9_999_999)]).wrong(), None);
+        assert_eq!(array(&[(0, 9_999_999)]).validation_error(), None);
         let many: Vec<(u32, u32)> = (0..65).map(|at| (2 * at, 2 * at)).collect();
         assert_eq!(wrong(&many), "array has 65 ranges, the limit is 64");
     }

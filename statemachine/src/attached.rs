@@ -1,11 +1,11 @@
 //! Limits of what comes with a job's command.
 
 use crate::lease::clip;
-use crate::record::{Array, Attached};
+use crate::record::{Array, Attachments};
 
-impl Attached {
+impl Attachments {
     /// What is wrong with it for a job with these tasks.
-    pub(crate) fn wrong(&self, array: Option<&Array>) -> Option<String> {
+    pub(crate) fn validation_error(&self, array: Option<&Array>) -> Option<String> {
         let texts = [&self.script, &self.items, &self.stdout, &self.stderr, &self.known_as];
         if texts.iter().any(|text| text.contains('\0')) {
             return Some("attached has a NUL byte, no process can take one".into());
@@ -15,7 +15,7 @@ impl Attached {
                 return Some(format!("attached.{field} is {:?}, must be an absolute path", clip(path)));
             }
         }
-        if let Some(what) = crate::mail::wrong_address(&self.mail.to).filter(|_| !self.mail.to.is_empty()) {
+        if let Some(what) = crate::mail::address_error(&self.mail.to).filter(|_| !self.mail.to.is_empty()) {
             return Some(format!("attached.mail_user {what}"));
         }
         if self.items.is_empty() {

@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::audit::{Act, hash};
+use crate::audit::{AuditEntry, hash};
 use crate::fit::MAX_GPUS;
 use crate::id::*;
 use crate::preemption::mask_of;
 use crate::record::*;
-use crate::runs::USERS;
+use crate::runs::MAX_USERS;
 use crate::selector::{LACKING, NO_ACCOUNT};
 use crate::state::{Awaited, State};
-use crate::user_keys::{self, BYTES, KEYS, TOLD_BYTES};
+use crate::user_keys::{self, MAX_TOTAL_BYTES, MAX_KEYS, MAX_WATCH_HISTORY_BYTES};
 
 /// A broken invariant: always a bug, never a client's fault.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +36,7 @@ impl State {
         for (token, lease) in self.leases.iter() {
             self.check_lease(*token, &lease.value)?;
         }
-        self.check_circles()?;
+        self.check_dependency_cycles()?;
         self.check_strays()?;
         self.check_names()?;
         self.check_shared_bodies()?;
@@ -48,9 +48,9 @@ impl State {
         self.check_partners()?;
         self.check_guests()?;
         self.check_reservations()?;
-        let wrong = self.meta.settings.planning.wrong(self.meta.level);
+        let wrong = self.meta.settings.planning.validation_errors(self.meta.level);
         must(wrong.is_empty(), "policy_in_bounds", || wrong.join("; "))?;
-        must(self.runs.len() <= USERS, "runs_bounded", || format!("run times of {} users are kept", self.runs.len()))?;
+        must(self.runs.len() <= MAX_USERS, "runs_bounded", || format!("run times of {} users are kept", self.runs.len()))?;
         for (user, runs) in self.runs.iter() {
             must(runs.is_bounded(), "runs_bounded", || format!("user {user} has {runs:?}"))?;
         }
@@ -90,7 +90,7 @@ impl State {
     }
 
     /// No job waits for itself, through however many others. Each circle has a job that waits for one that is not older.
-    fn check_circles(&self) -> Result<(), Violation> {
+    fn check_dependency_cycles(&self) -> Result<(), Violation> {
         for (id, _) in self.jobs.iter().filter(|(_, job)| job.value.changed().is_some()) {
             let mut seen = BTreeSet::new();
             let mut ahead: Vec<JobId> = self.awaited_by(*id).filter(|parent| parent >= id).collect();
@@ -118,7 +118,7 @@ impl State {
             }
             let wrong = progress.wrong_gaps(array);
             must(wrong.is_none(), "array_counts", || format!("array {id} has {wrong:?} in {progress:?}"))?;
-            let most = array.most_open(&self.meta.settings);
+            let most = array.max_open(&self.meta.settings);
             let Progress { open, surplus, .. } = progress;
             return must(open.saturating_sub(most) == *surplus, "array_throttle", || {
                 format!("array {id} has {open} tasks under way, its limit is {most}, and {surplus} are of a higher one")
@@ -521,7 +521,7 @@ impl State {
                 format!("page {first} of the audit log has {counted} records, it counts {}", page.records)
             })?;
             for (number, line) in (*first..).zip(page.lines.lines()) {
-                let follows = Act::read(line).is_some_and(|act| {
+                let follows = AuditEntry::read(line).is_some_and(|act| {
                     let is_next = |(before, hash): &(u64, String)| before + 1 == number && *hash == act.before;
                     act.number == number && last.as_ref().is_none_or(is_next)
                 });
@@ -535,15 +535,15 @@ impl State {
     /// Clients' own keys and their events stay small, and no key outlives its session.
     fn check_user_keys(&self) -> Result<(), Violation> {
         let (keys, bytes) = (self.user_keys.len(), self.index.user_bytes);
-        must(keys <= KEYS && bytes <= BYTES, "user_keys_bounded", || format!("{keys} keys have {bytes} bytes"))?;
+        must(keys <= MAX_KEYS && bytes <= MAX_TOTAL_BYTES, "user_keys_bounded", || format!("{keys} keys have {bytes} bytes"))?;
         let told: u64 = self.events.iter().map(|event| event.value_bytes()).sum();
-        must(told == self.event_bytes && told <= TOLD_BYTES, "user_keys_bounded", || {
+        must(told == self.event_bytes && told <= MAX_WATCH_HISTORY_BYTES, "user_keys_bounded", || {
             format!("events have {told} bytes of values, they count {}", self.event_bytes)
         })?;
         for (key, record) in self.user_keys.iter() {
             let session = record.value.session;
             let is_live = session == SessionId(0) || self.sessions.contains(&session);
-            must(is_live && key.starts_with(user_keys::USERS), "user_key_kept", || {
+            must(is_live && key.starts_with(user_keys::USER_PREFIX), "user_key_kept", || {
                 format!("key {key:?} is of session {session}")
             })?;
         }
@@ -573,7 +573,7 @@ mod debug {
     use crate::event::Change;
 
     /// Entries between two checks of the whole state.
-    const WHOLE: u64 = 1_000;
+    const FULL_CHECK_INTERVAL: u64 = 1_000;
 
     #[derive(Default)]
     pub(crate) struct Touched {
@@ -616,7 +616,7 @@ mod debug {
         }
 
         pub(crate) fn check_now_and_then(&self) {
-            if self.meta.applied.index % WHOLE == WHOLE - 1
+            if self.meta.applied.index % FULL_CHECK_INTERVAL == FULL_CHECK_INTERVAL - 1
                 && let Err(violation) = self.check()
             {
                 panic!("{violation}");

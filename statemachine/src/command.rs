@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 use crate::federation::Federate;
 use crate::id::*;
 use crate::invitation::{Accept, Invite};
-pub use crate::needs::{NewGpus, NewNeeds};
+pub use crate::needs::{NewGpus, RequirementsUpdate};
 use crate::people::CreateToken;
 use crate::record::{
-    Body, Class, Consumption, Devices, GpuHealth, History, KillStrength, Linked, Partition, Role, StoredReply,
+    Body, Class, Consumption, Devices, GpuHealth, History, KillStrength, DeviceLinks, Partition, Role, StoredReply,
     VerdictKind,
 };
-pub use crate::record::{PlacePart, RankExit};
+pub use crate::record::{PlacementPart, RankExit};
 use crate::settings::OrderBy;
 use crate::spec::{JobSpec, Retry};
 use crate::user_keys::{Txn, TxnReply};
@@ -130,7 +130,7 @@ pub enum Command {
         generation: u32,
         /// Milliseconds into the generation's minute, from 1, so that two restores in the same minute mint different
         /// tokens. 0 = at its beginning.
-        #[serde(with = "Grown::<2>")]
+        #[serde(with = "Extension::<2>")]
         within_ms: u16,
     },
     SetPolicy(SetPolicy),
@@ -264,7 +264,7 @@ pub struct Preempt {
     pub task: TaskKey,
     pub victims: Vec<Token>,
     /// What the task will take; kept for it from this command on.
-    pub parts: Vec<PlacePart>,
+    pub parts: Vec<PlacementPart>,
 }
 
 /// Changes the planner's order and preemption rules; absent fields keep their values.
@@ -284,15 +284,15 @@ pub struct SetPolicy {
     /// 0 = never.
     pub turn_wait_ms: Option<u64>,
     /// Empty = none.
-    #[serde(with = "Grown::<19>")]
+    #[serde(with = "Extension::<19>")]
     pub default_class: Option<String>,
     /// The inner `None` lifts the limit.
-    #[serde(with = "Grown::<21>")]
+    #[serde(with = "Extension::<21>")]
     pub max_priority: Option<Option<i32>>,
-    #[serde(with = "Grown::<23>")]
+    #[serde(with = "Extension::<23>")]
     pub lease_ms: Option<u64>,
     /// Empty = none.
-    #[serde(with = "Grown::<80>")]
+    #[serde(with = "Extension::<80>")]
     pub trace_collector: Option<String>,
 }
 
@@ -302,13 +302,13 @@ pub struct UpdateJob {
     pub job: JobId,
     /// 0 = no limit, as at a submission.
     pub limit_ms: Option<u64>,
-    #[serde(with = "Grown::<70>")]
+    #[serde(with = "Extension::<70>")]
     pub order: NewOrder,
     /// For an array: its `throttle`.
-    #[serde(with = "Grown::<88>")]
+    #[serde(with = "Extension::<88>")]
     pub array_limit: Option<u32>,
-    #[serde(with = "Grown::<90>")]
-    pub needs: Option<Box<NewNeeds>>,
+    #[serde(with = "Extension::<90>")]
+    pub needs: Option<Box<RequirementsUpdate>>,
 }
 
 /// Another place among the jobs that wait; absent fields keep their values.
@@ -359,21 +359,21 @@ pub struct SetTenant {
     /// 0 = no limit.
     pub max_pending: Option<u64>,
     /// 0 = no limit.
-    #[serde(with = "Grown::<15>")]
+    #[serde(with = "Extension::<15>")]
     pub max_pending_per_user: Option<u64>,
     /// Empty = the parent's, or the cluster's.
-    #[serde(with = "Grown::<17>")]
+    #[serde(with = "Extension::<17>")]
     pub default_class: Option<String>,
     /// Replaces the whole list; or adds and removes, if each name begins with + or -.
-    #[serde(with = "Grown::<29>")]
+    #[serde(with = "Extension::<29>")]
     pub owners: Option<Vec<String>>,
     /// The same; empty = all users.
-    #[serde(with = "Grown::<38>")]
+    #[serde(with = "Extension::<38>")]
     pub members: Option<Vec<String>>,
     /// One of `WAIT_BOUNDS_MS`; 0 = nothing is promised.
-    #[serde(with = "Grown::<76>")]
+    #[serde(with = "Extension::<76>")]
     pub start_within_ms: Option<u64>,
-    #[serde(with = "Grown::<77>")]
+    #[serde(with = "Extension::<77>")]
     pub start_share_ppm: Option<u32>,
 }
 
@@ -408,15 +408,15 @@ pub struct SubmitJob {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     pub base_index: u64,
-    pub places: Vec<Place>,
+    pub places: Vec<TaskPlacement>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct TaskPlacement {
     pub task: TaskKey,
     /// The number that the attempt will have.
     pub attempt: u32,
-    pub parts: Vec<PlacePart>,
+    pub parts: Vec<PlacementPart>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -449,22 +449,22 @@ pub struct RegisterNode {
     /// since, this one is late and its lists are out of date.
     pub after_epoch: u64,
     /// Proven by the machine's certificate.
-    #[serde(with = "Grown::<35>")]
+    #[serde(with = "Extension::<35>")]
     pub key: MachineKey,
     /// The agent has shown the cluster's join token, and takes a name that belongs to another key.
-    #[serde(with = "Grown::<36>")]
+    #[serde(with = "Extension::<36>")]
     pub has_join_token: bool,
     /// As in the node's record.
-    #[serde(with = "Grown::<49>")]
+    #[serde(with = "Extension::<49>")]
     pub enforced: BTreeMap<String, String>,
     /// As in the node's record.
-    #[serde(with = "Grown::<60>")]
+    #[serde(with = "Extension::<60>")]
     pub devices: Devices,
     /// As in the node's record.
-    #[serde(with = "Grown::<84>")]
-    pub linked: Linked,
+    #[serde(with = "Extension::<84>")]
+    pub linked: DeviceLinks,
     /// Real time at which parts started that are running or finished, where the agent knows it.
-    #[serde(with = "Grown::<102>")]
+    #[serde(with = "Extension::<102>")]
     pub began_ms: BTreeMap<Token, u64>,
 }
 
@@ -485,7 +485,7 @@ pub struct RunningPart {
     pub gpus: Vec<GpuUuid>,
     /// All ranks of the part were started.
     pub started: bool,
-    #[serde(with = "Grown::<61>")]
+    #[serde(with = "Extension::<61>")]
     pub devices: Devices,
 }
 
@@ -493,7 +493,7 @@ pub struct RunningPart {
 pub struct FinishedPart {
     pub token: Token,
     pub exits: Vec<RankExit>,
-    #[serde(with = "Grown::<48>")]
+    #[serde(with = "Extension::<48>")]
     pub consumed: Consumption,
 }
 
@@ -521,10 +521,10 @@ pub struct ReportItem {
     pub token: Token,
     pub what: PartReport,
     /// For `Started`: the real time of the start, if it is told late; 0 = now.
-    #[serde(with = "Grown::<43>")]
+    #[serde(with = "Extension::<43>")]
     pub began_ms: u64,
     /// With the release of a part: what all its ranks used.
-    #[serde(with = "Grown::<47>")]
+    #[serde(with = "Extension::<47>")]
     pub consumed: Consumption,
 }
 
@@ -542,7 +542,7 @@ pub enum PartReport {
         fault: LaunchFault,
         why: String,
         /// No such command, directory or script: another attempt would fail the same way.
-        #[serde(with = "Grown::<11>")]
+        #[serde(with = "Extension::<11>")]
         in_vain: bool,
     },
     /// The machine fetches the job's image. The next report on the part ends that.

@@ -24,7 +24,7 @@ impl<'a> Ctx<'a> {
         Self { salt, actor, request, rev, next_job: state.meta.next_job, changes: Vec::new() }
     }
 
-    pub(crate) fn tell(&mut self, change: Change) {
+    pub(crate) fn emit(&mut self, change: Change) {
         self.changes.push(change);
     }
 }

@@ -19,26 +19,26 @@ use crate::state::State;
 
 /// For a number of GPUs that can't be cut: the nearest numbers that can.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Nearest {
-    pub fewer: Option<Cut>,
-    pub more: Option<Cut>,
+pub struct NearestLayouts {
+    pub fewer: Option<GangLayout>,
+    pub more: Option<GangLayout>,
 }
 
 /// A number of machines with the same number of GPUs each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Cut {
+pub struct GangLayout {
     pub nodes: u32,
     pub gpus_each: u32,
 }
 
-impl Cut {
+impl GangLayout {
     pub fn gpus(self) -> u32 {
         self.nodes.saturating_mul(self.gpus_each)
     }
 }
 
 /// "12 as 2 x 6", "8 on one machine".
-impl std::fmt::Display for Cut {
+impl std::fmt::Display for GangLayout {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.nodes {
             1 => write!(f, "{} on one machine", self.gpus_each),
@@ -48,7 +48,7 @@ impl std::fmt::Display for Cut {
 }
 
 /// "12 as 2 x 6 or 14 as 2 x 7 would fit", or "nothing would fit".
-impl std::fmt::Display for Nearest {
+impl std::fmt::Display for NearestLayouts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match (self.fewer, self.more) {
             (Some(fewer), Some(more)) => write!(f, "{fewer} or {more} would fit"),
@@ -73,15 +73,15 @@ impl Shape {
     }
 
     /// Why an open shape can't be cut, whatever machines the cluster has within these limits.
-    pub(crate) fn uncuttable(&self, settings: &Settings) -> Option<String> {
+    pub(crate) fn layout_error(&self, settings: &Settings) -> Option<String> {
         if !self.is_open() {
             return None;
         }
-        let most = most_nodes(self, settings);
+        let most = max_gang_nodes(self, settings);
         if most > 0 && (1..=MAX_GPUS).contains(&(self.gpus() as usize)) {
             return None;
         }
-        let mut any = Having::default();
+        let mut any = GpuCountHistogram::default();
         any.add(MAX_GPUS, most);
         if any.fewest(self, most).is_some() {
             return None;
@@ -114,7 +114,7 @@ impl JobSpec {
 }
 
 /// Machines that one attempt may use.
-fn most_nodes(shape: &Shape, settings: &Settings) -> u32 {
+fn max_gang_nodes(shape: &Shape, settings: &Settings) -> u32 {
     let by_ranks = settings.ranks_per_lease / u32::from(shape.ranks_per_node.max(1));
     settings.parts_per_lease.min(by_ranks)
 }
@@ -122,7 +122,7 @@ fn most_nodes(shape: &Shape, settings: &Settings) -> u32 {
 impl State {
     /// An open shape in its smallest size, cut over the fewest present machines. If it can't be cut: as one machine,
     /// which can never hold it. Any other shape is returned as it is.
-    pub fn cut_of<'a>(&self, spec: &'a JobSpec) -> Cow<'a, Shape> {
+    pub fn smallest_layout<'a>(&self, spec: &'a JobSpec) -> Cow<'a, Shape> {
         if !spec.shape.is_open() {
             return Cow::Borrowed(&spec.shape);
         }
@@ -130,24 +130,24 @@ impl State {
         Cow::Owned(self.fewest_nodes(spec).and_then(|nodes| spec.shape.over(nodes)).unwrap_or_else(uncut))
     }
 
-    /// The cuts of an open shape in all its sizes, largest first; the last one is that of `cut_of`. Larger sizes that
-    /// can't be cut are left out.
-    pub fn cuts(&self, spec: &JobSpec) -> Vec<Shape> {
-        cuts_over(&self.groups(spec), spec)
+    /// The cuts of an open shape in all its sizes, largest first; the last one is that of `smallest_layout`. Larger
+    /// sizes that can't be cut are left out.
+    pub fn layouts(&self, spec: &JobSpec) -> Vec<Shape> {
+        layouts_over(&self.groups(spec), spec)
     }
 
     /// The same for a shape that requires no domain, over these machines: one of each kind with the same GPUs, and how many
     /// of them the job may use.
-    pub fn cuts_over_kinds<'a>(&self, spec: &JobSpec, kinds: impl Iterator<Item = (&'a Node, u32)>) -> Vec<Shape> {
-        let most = most_nodes(&spec.shape, &self.meta.settings);
-        let mut groups: BTreeMap<Option<GpuTypeId>, Having> = BTreeMap::new();
+    pub fn layouts_over_kinds<'a>(&self, spec: &JobSpec, kinds: impl Iterator<Item = (&'a Node, u32)>) -> Vec<Shape> {
+        let most = max_gang_nodes(&spec.shape, &self.meta.settings);
+        let mut groups: BTreeMap<Option<GpuTypeId>, GpuCountHistogram> = BTreeMap::new();
         for (node, machines) in kinds {
             for (gpu_type, gpus) in counts_on(node, &spec.shape) {
                 groups.entry(gpu_type).or_default().add(gpus, machines);
             }
         }
-        let groups: Vec<(u32, Having)> = groups.into_values().map(|having| (most, having)).collect();
-        cuts_over(&groups, spec)
+        let groups: Vec<(u32, GpuCountHistogram)> = groups.into_values().map(|having| (most, having)).collect();
+        layouts_over(&groups, spec)
     }
 
     /// The fewest machines over which an open shape can be cut; `None` if it can't.
@@ -160,9 +160,9 @@ impl State {
     pub(crate) fn fits_one_machine(&self, spec: &JobSpec) -> bool {
         let shape = &spec.shape;
         let holds = |gpus: usize| {
-            let mut one = Having::default();
+            let mut one = GpuCountHistogram::default();
             one.add(gpus, 1);
-            one.fewest(shape, most_nodes(shape, &self.meta.settings)) == Some(1)
+            one.fewest(shape, max_gang_nodes(shape, &self.meta.settings)) == Some(1)
         };
         let is_large = |gpus: usize| gpus >= shape.gpus() as usize && holds(gpus);
         self.classes.iter().any(|(_, class)| is_large(class.gpus.into()))
@@ -177,10 +177,10 @@ impl State {
     }
 
     /// For an open shape that can't be cut: the nearest sizes that can.
-    pub fn nearest_cuts(&self, spec: &JobSpec) -> Nearest {
+    pub fn nearest_layouts(&self, spec: &JobSpec) -> NearestLayouts {
         let groups = self.groups(spec);
-        let nearest: Vec<Nearest> = groups.iter().map(|(most, having)| having.nearest(&spec.shape, *most)).collect();
-        Nearest {
+        let nearest: Vec<NearestLayouts> = groups.iter().map(|(most, having)| having.nearest(&spec.shape, *most)).collect();
+        NearestLayouts {
             fewer: best_below(nearest.iter().filter_map(|cuts| cuts.fewer)),
             more: best_above(nearest.iter().filter_map(|cuts| cuts.more)),
         }
@@ -188,11 +188,11 @@ impl State {
 
     /// Groups of machines that may form a gang: with one GPU type unless the shape may mix them, and in one domain if
     /// it requires that. Each group comes with the most machines that the gang may have.
-    fn groups(&self, spec: &JobSpec) -> Vec<(u32, Having)> {
+    fn groups(&self, spec: &JobSpec) -> Vec<(u32, GpuCountHistogram)> {
         let shape = &spec.shape;
-        let most = most_nodes(shape, &self.meta.settings);
+        let most = max_gang_nodes(shape, &self.meta.settings);
         let level = shape.topology.filter(|topology| topology.required).map(|topology| topology.level);
-        let mut groups: BTreeMap<(Option<Path<'_>>, Option<GpuTypeId>), Having> = BTreeMap::new();
+        let mut groups: BTreeMap<(Option<Path<'_>>, Option<GpuTypeId>), GpuCountHistogram> = BTreeMap::new();
         for node in self.allowed_nodes(spec) {
             let domain = level.and_then(|level| node.domain(level));
             for (gpu_type, gpus) in counts_on(node, shape) {
@@ -206,7 +206,7 @@ impl State {
 }
 
 /// The cuts of an open shape in all its sizes, largest first.
-fn cuts_over(groups: &[(u32, Having)], spec: &JobSpec) -> Vec<Shape> {
+fn layouts_over(groups: &[(u32, GpuCountHistogram)], spec: &JobSpec) -> Vec<Shape> {
     let cut = |size: &Shape| fewest(groups, size).and_then(|nodes| size.over(nodes));
     let larger = (1..=spec.doublings()).rev().filter_map(|times| spec.shape.doubled(times));
     let mut cuts: Vec<Shape> = larger.filter_map(|size| cut(&size)).collect();
@@ -215,7 +215,7 @@ fn cuts_over(groups: &[(u32, Having)], spec: &JobSpec) -> Vec<Shape> {
 }
 
 /// The fewest machines of any one group over which the shape can be cut.
-fn fewest(groups: &[(u32, Having)], shape: &Shape) -> Option<u32> {
+fn fewest(groups: &[(u32, GpuCountHistogram)], shape: &Shape) -> Option<u32> {
     groups.iter().filter_map(|(most, having)| having.fewest(shape, *most)).min()
 }
 
@@ -233,15 +233,15 @@ fn counts_on(node: &Node, shape: &Shape) -> Vec<(Option<GpuTypeId>, usize)> {
 }
 
 /// At index n: the number of machines with n or more GPUs.
-struct Having([u32; MAX_GPUS + 1]);
+struct GpuCountHistogram([u32; MAX_GPUS + 1]);
 
-impl Default for Having {
+impl Default for GpuCountHistogram {
     fn default() -> Self {
         Self([0; MAX_GPUS + 1])
     }
 }
 
-impl Having {
+impl GpuCountHistogram {
     fn add(&mut self, gpus: usize, machines: u32) {
         self.0.iter_mut().take(gpus.saturating_add(1)).for_each(|count| *count = count.saturating_add(machines));
     }
@@ -263,24 +263,24 @@ impl Having {
     }
 
     /// The nearest numbers of GPUs that can be cut, each on the fewest machines.
-    fn nearest(&self, shape: &Shape, most: u32) -> Nearest {
+    fn nearest(&self, shape: &Shape, most: u32) -> NearestLayouts {
         let gpus = shape.gpus();
         let fewer = self.parts(shape, u32::MAX).filter_map(|(gpus_each, machines)| {
             let nodes = (gpus.saturating_sub(1) / gpus_each).min(machines).min(most);
-            (nodes > 0).then_some(Cut { nodes, gpus_each })
+            (nodes > 0).then_some(GangLayout { nodes, gpus_each })
         });
         let more = self.parts(shape, u32::MAX).filter_map(|(gpus_each, machines)| {
             let nodes = (gpus / gpus_each).saturating_add(1);
-            (nodes <= machines.min(most)).then_some(Cut { nodes, gpus_each })
+            (nodes <= machines.min(most)).then_some(GangLayout { nodes, gpus_each })
         });
-        Nearest { fewer: best_below(fewer), more: best_above(more) }
+        NearestLayouts { fewer: best_below(fewer), more: best_above(more) }
     }
 }
 
-fn best_below(cuts: impl Iterator<Item = Cut>) -> Option<Cut> {
+fn best_below(cuts: impl Iterator<Item = GangLayout>) -> Option<GangLayout> {
     cuts.max_by_key(|cut| (cut.gpus(), cut.gpus_each))
 }
 
-fn best_above(cuts: impl Iterator<Item = Cut>) -> Option<Cut> {
+fn best_above(cuts: impl Iterator<Item = GangLayout>) -> Option<GangLayout> {
     cuts.min_by_key(|cut| (cut.gpus(), cut.nodes))
 }

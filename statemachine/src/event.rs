@@ -6,9 +6,9 @@
 use std::ops::Range;
 
 use crate::id::*;
-pub use crate::record::event::{Change, Event, QueuePlace};
+pub use crate::record::event::{Change, Event, QueuePosition};
 use crate::state::State;
-use crate::user_keys::TOLD_BYTES;
+use crate::user_keys::MAX_WATCH_HISTORY_BYTES;
 
 impl Event {
     fn is_followed_by(&self, next: &Event) -> bool {
@@ -25,7 +25,7 @@ impl Event {
 enum Subject<'a> {
     Job(JobId),
     State(TaskKey),
-    Queue(QueuePlace),
+    Queue(QueuePosition),
     Retry(TaskKey),
     Lease(Token),
     JobFence(TaskKey),
@@ -125,7 +125,7 @@ impl State {
             self.events.push_back(event);
         }
         self.drop_events(self.events.len().saturating_sub(self.meta.settings.event_ring as usize));
-        while self.event_bytes > TOLD_BYTES && !self.events.is_empty() {
+        while self.event_bytes > MAX_WATCH_HISTORY_BYTES && !self.events.is_empty() {
             self.drop_events(1);
         }
     }

@@ -10,14 +10,14 @@ use crate::record::*;
 use crate::state::State;
 
 /// Consecutive failures after which an array excludes a node.
-const FAILURES: u32 = 5;
+const FAILURE_THRESHOLD: u32 = 5;
 /// The first exclusion is short, since a run of bad inputs looks the same. Each further one is four times as long.
-const FIRST_EXCLUSION_MS: u64 = 60_000;
-const LONGEST_EXCLUSION_MS: u64 = 24 * 3_600_000;
+const INITIAL_EXCLUSION_TTL_MS: u64 = 60_000;
+const MAX_EXCLUSION_TTL_MS: u64 = 24 * 3_600_000;
 /// Nodes that one array keeps a record of.
-const SUSPECTS: usize = 64;
+const MAX_SUSPECTS: usize = 64;
 /// Tasks among which a running sibling is sought.
-const SIBLINGS: usize = 256;
+const MAX_SIBLINGS_SCANNED: usize = 256;
 
 /// The nodes that a waiting job avoids.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -79,14 +79,14 @@ impl State {
         let mut suspect = suspects.remove(&node).unwrap_or_default();
         if !is_cleared {
             suspect.failures = suspect.failures.saturating_add(1);
-            let is_due = suspect.failures >= FAILURES && suspect.until_ms <= now_ms;
+            let is_due = suspect.failures >= FAILURE_THRESHOLD && suspect.until_ms <= now_ms;
             let has_succeeded = progress.ended[TaskOutcome::Succeeded as usize] > 0;
             if is_due && (has_succeeded || self.is_outlived_elsewhere(array, lease, node)) {
-                let duration_ms = FIRST_EXCLUSION_MS.saturating_mul(4u64.saturating_pow(suspect.exclusions));
-                suspect.until_ms = now_ms.saturating_add(duration_ms.min(LONGEST_EXCLUSION_MS));
+                let duration_ms = INITIAL_EXCLUSION_TTL_MS.saturating_mul(4u64.saturating_pow(suspect.exclusions));
+                suspect.until_ms = now_ms.saturating_add(duration_ms.min(MAX_EXCLUSION_TTL_MS));
                 suspect.exclusions = suspect.exclusions.saturating_add(1);
             }
-            if suspects.len() >= SUSPECTS
+            if suspects.len() >= MAX_SUSPECTS
                 && let Some((&least, _)) = suspects.iter().min_by_key(|(_, other)| (other.until_ms, other.failures))
             {
                 suspects.remove(&least);
@@ -98,7 +98,7 @@ impl State {
 
     /// Whether a sibling has run on another node during the whole of the failed attempt.
     fn is_outlived_elsewhere(&self, array: JobId, failed: &Lease, node: NodeId) -> bool {
-        let tasks = self.tasks.range(TaskKey::only(array.nth_task(0))..).take(SIBLINGS);
+        let tasks = self.tasks.range(TaskKey::only(array.nth_task(0))..).take(MAX_SIBLINGS_SCANNED);
         tasks.take_while(|(key, _)| self.body_id(key.job) == array).any(|(_, task)| {
             let Phase::Leased { token } = task.value.phase else { return false };
             self.leases.get(&token).is_some_and(|Versioned { value: sibling, .. }| {

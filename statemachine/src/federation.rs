@@ -7,14 +7,14 @@ use serde::{Deserialize, Serialize};
 use crate::check::{Violation, must};
 use crate::id::{JobId, Token};
 use crate::loans::{Intake, Lend, Statement};
-use crate::record::{Hosting, Partner, Whereabouts};
+use crate::record::{Hosting, Partner, PartnerEndpoints};
 use crate::state::State;
 
 /// How long an invitation holds.
-pub const INVITATION_MS: u64 = 3_600_000;
+pub const INVITATION_TTL_MS: u64 = 3_600_000;
 /// Of one cluster.
-pub const ADDRESSES: usize = 16;
-pub const PARTNERS: usize = 128;
+pub const MAX_ADDRESSES: usize = 16;
+pub const MAX_PARTNERS: usize = 128;
 
 /// Append-only, as `Command`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub enum Federate {
     /// A partner has shown its key, and told where it is.
     Heard {
         cluster: [u8; 16],
-        place: Whereabouts,
+        place: PartnerEndpoints,
     },
     /// Ends a partnership: at once, or when no loan is open any more.
     Leave {
@@ -124,7 +124,7 @@ impl State {
 
 impl Federate {
     /// The subject and the change for the audit log; `None` for what a leader does by itself.
-    pub(crate) fn told(&self, state: &State) -> Option<(String, String)> {
+    pub(crate) fn audit_text(&self, state: &State) -> Option<(String, String)> {
         let of = |name: &str, change: String| Some((format!("partner {name}"), change));
         let at = |partner: &Partner| partner.place.addresses.join(",");
         match self {

@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 
 use crate::id::GpuTypeId;
 use crate::id::Token;
-use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacePart};
+use crate::record::{Alloc, Devices, Gpu, GpuHealth, Node, NodeAdmin, Part, PartState, PlacementPart};
 use crate::spec::{Shape, accepts};
 
 /// Memory in MiB of a rank that asks for none and uses no GPU.
@@ -58,14 +58,14 @@ pub enum NoFit {
 
 /// All resources of a machine. A shape that names no cores or no memory gets a share of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Total {
+pub struct NodeCapacity {
     pub gpus: u32,
     pub cores: u32,
     pub mem_mib: u64,
 }
 
-impl Total {
-    pub fn of(node: &Node) -> Self {
+impl NodeCapacity {
+    pub fn from_node(node: &Node) -> Self {
         let gpus = u32::try_from(node.gpus.len()).unwrap_or(u32::MAX);
         Self { gpus, cores: cores_of(&node.cores_by_numa), mem_mib: node.mem_mib }
     }
@@ -94,9 +94,9 @@ impl Total {
     }
 }
 
-/// [`Total::request`] on this machine.
+/// [`NodeCapacity::request`] on this machine.
 pub fn request_on(node: &Node, shape: &Shape) -> (u32, u64) {
-    Total::of(node).request(shape)
+    NodeCapacity::from_node(node).request(shape)
 }
 
 /// GPUs that a new lease may take: free, healthy, and of an accepted type.
@@ -186,7 +186,7 @@ pub fn acceptable_types(node: &Node, shape: &Shape) -> Vec<GpuTypeId> {
 }
 
 /// Checks a chosen part. Returns the mask of its GPUs and their type.
-pub fn fit(node: &Node, alloc: &Alloc, shape: &Shape, part: &PlacePart) -> Result<(u128, Option<GpuTypeId>), NoFit> {
+pub fn fit(node: &Node, alloc: &Alloc, shape: &Shape, part: &PlacementPart) -> Result<(u128, Option<GpuTypeId>), NoFit> {
     ready(node)?;
     allowed(node, shape)?;
     let (mask, gpu_type) = fit_gpus(node, alloc, shape, &part.gpu_order)?;
@@ -496,7 +496,7 @@ mod tests {
         let shape = with_devices(&[("fpga", 1)]);
         let fits = |devices: &[(&str, u64)]| {
             let devices = devices.iter().map(|(of, bits)| ((*of).to_owned(), *bits)).collect();
-            let part = PlacePart {
+            let part = PlacementPart {
                 node: NodeId(1),
                 epoch: 1,
                 gpu_order: Vec::new(),

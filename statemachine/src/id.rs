@@ -43,7 +43,7 @@ impl GpuTypeId {
     /// The highest bit marks types of GPU slices, so that the id alone tells them apart.
     const SLICE: u16 = 1 << 15;
     /// Number of ids for whole GPUs, and again for slices.
-    pub(crate) const MOST: u16 = Self::SLICE - 1;
+    pub(crate) const MAX_COUNT: u16 = Self::SLICE - 1;
 
     /// The id of a new type with this name and number.
     pub(crate) fn named(name: &str, next: u16) -> Self {

@@ -3,15 +3,15 @@
 
 use crate::apply::restore;
 use crate::ctx::Ctx;
-use crate::event::{Change, QueuePlace};
+use crate::event::{Change, QueuePosition};
 use crate::id::*;
 use crate::record::*;
-use crate::state::{Awaited, Calendar, CalendarKind, Index, Kin, Leaver, QueueKey, State, Timer, TimerKind, Waiter};
+use crate::state::{Awaited, Calendar, CalendarKind, Index, SchedulingClass, SpilloverKey, QueueKey, State, Timer, TimerKind, Waiter};
 use crate::view::{TaskView, task_view};
 
 /// A job's entries in the indexes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Standing {
+struct IndexEntries {
     /// Set until the job has ended.
     owner: Option<(TenantId, UserId)>,
     queue: Option<Waiter>,
@@ -22,7 +22,7 @@ struct Standing {
     restoring: Option<(u64, JobId)>,
     sweeping: Option<JobId>,
     pacing: Option<JobId>,
-    leaver: Option<Leaver>,
+    leaver: Option<SpilloverKey>,
     loan: Option<(([u8; 16], Token), JobId)>,
     bound: Option<JobId>,
 }
@@ -32,8 +32,8 @@ type ShownLease = (Token, LeasePhase, Option<VerdictKind>, Option<Master>, u64);
 
 /// What the keyspace shows of a job, and what else a change must be compared by.
 #[derive(PartialEq, Eq)]
-struct Shown {
-    standing: Standing,
+struct VisibleState {
+    standing: IndexEntries,
     tenant: TenantId,
     task: TaskView,
     /// The last revision of `/state/ID`.
@@ -61,9 +61,9 @@ impl State {
         let answer = change(self, ctx);
         let after = self.shown(id);
         self.move_parents(id, before.as_ref(), after.as_ref());
-        let waits = |shown: &Option<Shown>| shown.as_ref().is_some_and(|shown| shown.standing.queue.is_some());
-        let begun = |shown: &Option<Shown>| shown.as_ref().map_or(0, |shown| shown.begun);
-        let place = |shown: &Option<Shown>| Some(shown.as_ref()?.standing.queue?.key());
+        let waits = |shown: &Option<VisibleState>| shown.as_ref().is_some_and(|shown| shown.standing.queue.is_some());
+        let begun = |shown: &Option<VisibleState>| shown.as_ref().map_or(0, |shown| shown.begun);
+        let place = |shown: &Option<VisibleState>| Some(shown.as_ref()?.standing.queue?.key());
         // With another priority it has another key, which begins with this revision.
         let is_moved = place(&before).zip(place(&after)).is_some_and(|(old, new)| old != new);
         let enters = !waits(&before) || is_moved;
@@ -78,22 +78,22 @@ impl State {
         } else if waits(&before) && (!waits(&after) || begun(&before) != begun(&after)) {
             self.drop_claims_of(id);
         }
-        let none = Standing::default();
+        let none = IndexEntries::default();
         let [old, new] = [&before, &after].map(|shown| shown.as_ref().map_or(&none, |shown| &shown.standing));
         self.index.move_standing(old, new);
         if let Some(after) = &after {
             self.tell_queue(ctx, before.as_ref(), after);
             self.tell_retry(ctx, id, before.as_ref(), after);
             self.tell_lease(ctx, before.as_ref(), after);
-            self.tell_state(ctx, id, before.as_ref().filter(|_| !is_moved), after);
+            self.emit_state(ctx, id, before.as_ref().filter(|_| !is_moved), after);
             self.tell_result(ctx, id, before.as_ref(), after);
         }
         answer
     }
 
     /// Updates the indexes of parents and children to match the job.
-    fn move_parents(&mut self, id: JobId, before: Option<&Shown>, after: Option<&Shown>) {
-        let parents = |shown: Option<&Shown>| shown.map(|shown| shown.parents.clone()).unwrap_or_default();
+    fn move_parents(&mut self, id: JobId, before: Option<&VisibleState>, after: Option<&VisibleState>) {
+        let parents = |shown: Option<&VisibleState>| shown.map(|shown| shown.parents.clone()).unwrap_or_default();
         let (old, new) = (parents(before), parents(after));
         for parent in old.iter().filter(|parent| !new.contains(parent)) {
             self.index.dependants.remove(&(*parent, id));
@@ -104,7 +104,7 @@ impl State {
         for parent in new.iter().filter(|parent| !old.contains(parent)) {
             self.index.dependants.insert((*parent, id));
         }
-        let peers = |shown: Option<&Shown>| shown.map(|shown| shown.peers.clone()).unwrap_or_default();
+        let peers = |shown: Option<&VisibleState>| shown.map(|shown| shown.peers.clone()).unwrap_or_default();
         let (old, new) = (peers(before), peers(after));
         if old != new {
             for parent in old {
@@ -136,7 +136,7 @@ impl State {
         }
     }
 
-    fn shown(&self, id: JobId) -> Option<Shown> {
+    fn shown(&self, id: JobId) -> Option<VisibleState> {
         let (job, task) = (self.jobs.get_recent(&id)?, self.tasks.get_recent(&TaskKey::only(id)));
         let rev = task.map_or(job.mod_rev, |task| task.mod_rev);
         let (job, task) = (&job.value, task.map(|task| &task.value));
@@ -147,7 +147,7 @@ impl State {
             }),
             _ => None,
         });
-        Some(Shown {
+        Some(VisibleState {
             standing: standing(id, job, task, &self.meta.settings),
             tenant: job.tenant,
             task: task_view(self, job, task),
@@ -161,7 +161,7 @@ impl State {
         })
     }
 
-    fn tell_queue(&self, ctx: &mut Ctx<'_>, before: Option<&Shown>, after: &Shown) {
+    fn tell_queue(&self, ctx: &mut Ctx<'_>, before: Option<&VisibleState>, after: &VisibleState) {
         let old = before.and_then(|shown| shown.standing.queue);
         let stays = match (old, after.standing.queue) {
             // A new time limit or `nice` changes the job's kin, but not its key.
@@ -174,60 +174,60 @@ impl State {
             return;
         }
         let place =
-            |key: QueueKey| QueuePlace { tenant: key.tenant, priority: key.priority.0, seq: key.seq, task: key.task };
+            |key: QueueKey| QueuePosition { tenant: key.tenant, priority: key.priority.0, seq: key.seq, task: key.task };
         if let Some(waiter) = old {
-            ctx.tell(Change::Dequeued { place: place(waiter.key()) });
+            ctx.emit(Change::Dequeued { place: place(waiter.key()) });
         }
         if let Some(waiter) = after.standing.queue {
-            ctx.tell(Change::Queued { place: place(waiter.key()) });
+            ctx.emit(Change::Queued { place: place(waiter.key()) });
         }
     }
 
-    fn tell_retry(&self, ctx: &mut Ctx<'_>, id: JobId, before: Option<&Shown>, after: &Shown) {
+    fn tell_retry(&self, ctx: &mut Ctx<'_>, id: JobId, before: Option<&VisibleState>, after: &VisibleState) {
         let old = before.and_then(|shown| shown.task.not_before_ms);
         match after.task.not_before_ms {
             new if new == old => {}
             Some(not_before_ms) => {
-                ctx.tell(Change::RetrySet { task: TaskKey::only(id), attempt: after.task.attempt, not_before_ms });
+                ctx.emit(Change::RetrySet { task: TaskKey::only(id), attempt: after.task.attempt, not_before_ms });
             }
-            None => ctx.tell(Change::RetryOver { task: TaskKey::only(id) }),
+            None => ctx.emit(Change::RetryOver { task: TaskKey::only(id) }),
         }
     }
 
-    fn tell_lease(&mut self, ctx: &mut Ctx<'_>, before: Option<&Shown>, after: &Shown) {
+    fn tell_lease(&mut self, ctx: &mut Ctx<'_>, before: Option<&VisibleState>, after: &VisibleState) {
         let old = before.and_then(|shown| shown.lease);
         if old == after.lease {
             return;
         }
         let token_after = after.lease.map(|lease| lease.0);
         if let Some((token, ..)) = old.filter(|lease| Some(lease.0) != token_after) {
-            ctx.tell(Change::LeaseClosed { token });
+            ctx.emit(Change::LeaseClosed { token });
         }
         if let Some(token) = token_after {
             self.leases.update(&token, |lease| lease.bump(ctx.rev));
             if let Some(lease) = self.leases.get(&token) {
-                ctx.tell(Change::LeaseShown { token, lease: Box::new(self.lease_view(&lease.value)) });
+                ctx.emit(Change::LeaseShown { token, lease: Box::new(self.lease_view(&lease.value)) });
             }
         }
     }
 
     /// The revisions of `/state/ID` are those of the task record, or of the job while there is none.
-    fn tell_state(&mut self, ctx: &mut Ctx<'_>, id: JobId, before: Option<&Shown>, after: &Shown) {
+    fn emit_state(&mut self, ctx: &mut Ctx<'_>, id: JobId, before: Option<&VisibleState>, after: &VisibleState) {
         if before.is_some_and(|shown| shown.task == after.task) {
             return;
         }
         if after.rev != ctx.rev && self.tasks.update(&TaskKey::only(id), |task| task.bump(ctx.rev)).is_none() {
             self.jobs.update(&id, |job| job.bump(ctx.rev));
         }
-        ctx.tell(Change::TaskState { task: TaskKey::only(id), state: after.task.clone() });
+        ctx.emit(Change::TaskState { task: TaskKey::only(id), state: after.task.clone() });
     }
 
-    fn tell_result(&self, ctx: &mut Ctx<'_>, id: JobId, before: Option<&Shown>, after: &Shown) {
+    fn tell_result(&self, ctx: &mut Ctx<'_>, id: JobId, before: Option<&VisibleState>, after: &VisibleState) {
         if before.is_some_and(|shown| shown.result) || !after.result {
             return;
         }
         if let Some(result) = self.tasks.get(&TaskKey::only(id)).and_then(|task| task.value.result.clone()) {
-            ctx.tell(Change::ResultCommitted { task: TaskKey::only(id), result });
+            ctx.emit(Change::ResultCommitted { task: TaskKey::only(id), result });
         }
     }
 
@@ -240,7 +240,7 @@ impl State {
         let mut index = Index::default();
         for (id, job) in self.jobs.iter() {
             let task = self.tasks.get(&TaskKey::only(*id)).map(|task| &task.value);
-            index.move_standing(&Standing::default(), &standing(*id, &job.value, task, &self.meta.settings));
+            index.move_standing(&IndexEntries::default(), &standing(*id, &job.value, task, &self.meta.settings));
             index.paced.extend(job.value.peers().map(|parent| (parent, *id)));
             for parent in job.value.waits_for().map(Awaited::by) {
                 index.dependants.insert((parent, *id));
@@ -312,9 +312,9 @@ impl State {
     }
 }
 
-fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::settings::Settings) -> Standing {
+fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::settings::Settings) -> IndexEntries {
     let task_key = TaskKey::only(id);
-    let mut standing = Standing::default();
+    let mut standing = IndexEntries::default();
     if let Some(end) = &job.ended {
         // An array must leave memory after its tasks, which share its body.
         let last = u64::from(job.array().is_some());
@@ -355,7 +355,7 @@ fn standing(id: JobId, job: &Job, task: Option<&Task>, settings: &crate::setting
             standing.waiting = Some(task_key);
         }
         Phase::Pending => {
-            standing.queue = Some(Waiter { kin: Kin::of(job, task), seq: job.seq, job: id });
+            standing.queue = Some(Waiter { kin: SchedulingClass::new(job, task), seq: job.seq, job: id });
         }
         Phase::Retrying { not_before_ms } => {
             standing.timer = Some(Timer { due_ms: *not_before_ms, what: TimerKind::Retry(task_key) });
@@ -387,7 +387,7 @@ impl Index {
         self.dependants.range((parent, JobId(0))..).next().is_some_and(|pair| pair.0 == parent)
     }
 
-    fn move_abroad(&mut self, old: &Standing, new: &Standing) {
+    fn move_abroad(&mut self, old: &IndexEntries, new: &IndexEntries) {
         if let Some(leaver) = old.leaver {
             self.leavers.remove(&leaver);
         }
@@ -402,7 +402,7 @@ impl Index {
         self.bound.extend(new.bound);
     }
 
-    fn move_standing(&mut self, old: &Standing, new: &Standing) {
+    fn move_standing(&mut self, old: &IndexEntries, new: &IndexEntries) {
         if old == new {
             return;
         }

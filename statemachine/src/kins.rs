@@ -5,31 +5,31 @@ use std::ops::Bound;
 use imbl::{OrdMap, OrdSet};
 
 use crate::id::JobId;
-use crate::state::{Kin, Waiter};
+use crate::state::{SchedulingClass, Waiter};
 
 /// No kin is empty. Cloning is O(1).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Kins(OrdMap<Kin, Members>);
+pub struct SchedulingClasses(OrdMap<SchedulingClass, Members>);
 
 /// A waiter's `seq` and job.
-type Turn = (u64, JobId);
+type MemberKey = (u64, JobId);
 
 /// So many of a kin's last tasks lie side by side.
-const NEWEST: usize = 32;
+const TAIL_CAPACITY: usize = 32;
 
 /// In the order of their turns.
 #[derive(Clone, Debug, Eq)]
 struct Members {
     /// Apart from the others: the planner asks for it most, and many kins have no second task.
-    first: Turn,
-    others: OrdSet<Turn>,
+    first: MemberKey,
+    others: OrdSet<MemberKey>,
     /// These join the others together. When many users submit in turn, the processor has none of their trees at hand.
-    newest: Vec<Turn>,
+    newest: Vec<MemberKey>,
 }
 
 impl Members {
-    fn behind(&self, turn: Turn) -> impl Iterator<Item = Turn> + '_ {
-        let is_behind = move |other: &&Turn| **other > turn;
+    fn behind(&self, turn: MemberKey) -> impl Iterator<Item = MemberKey> + '_ {
+        let is_behind = move |other: &&MemberKey| **other > turn;
         let others = self.others.range((Bound::Excluded(turn), Bound::Unbounded));
         Some(&self.first)
             .filter(is_behind)
@@ -39,10 +39,10 @@ impl Members {
             .copied()
     }
 
-    fn insert(&mut self, turn: Turn) {
+    fn insert(&mut self, turn: MemberKey) {
         let last = self.newest.last().or_else(|| self.others.get_max()).unwrap_or(&self.first);
         let is_last = turn > *last;
-        if !is_last || self.newest.len() == NEWEST {
+        if !is_last || self.newest.len() == TAIL_CAPACITY {
             self.others.extend(self.newest.drain(..));
         }
         if is_last {
@@ -54,7 +54,7 @@ impl Members {
     }
 
     /// False if that is the only one.
-    fn remove(&mut self, turn: Turn) -> bool {
+    fn remove(&mut self, turn: MemberKey) -> bool {
         if self.first == turn {
             let next = self.others.remove_min().or_else(|| (!self.newest.is_empty()).then(|| self.newest.remove(0)));
             return next.map(|next| self.first = next).is_some();
@@ -74,9 +74,9 @@ impl PartialEq for Members {
     }
 }
 
-impl Kins {
+impl SchedulingClasses {
     /// The first task of each kin from this one on.
-    pub fn firsts(&self, from: Kin) -> impl Iterator<Item = Waiter> + '_ {
+    pub fn firsts(&self, from: SchedulingClass) -> impl Iterator<Item = Waiter> + '_ {
         self.0.range(from..).map(|(&kin, &Members { first: (seq, job), .. })| Waiter { kin, seq, job })
     }
 
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn tasks_that_mostly_come_in_turn_keep_it() {
-        let (mut kins, mut all) = (Kins::default(), BTreeSet::new());
-        let waiter = |seq| Waiter { kin: Kin::first_of(TenantId(0)), seq, job: JobId(seq) };
+        let (mut kins, mut all) = (SchedulingClasses::default(), BTreeSet::new());
+        let waiter = |seq| Waiter { kin: SchedulingClass::first_of(TenantId(0)), seq, job: JobId(seq) };
         for step in 0..1_500u64 {
             let [what, back, ..] = xxh3_64(&step.to_le_bytes()).to_le_bytes();
             let earlier = waiter(step.saturating_sub(u64::from(back % 50)));
@@ -135,7 +135,7 @@ mod tests {
             }
             assert_eq!(kins.contains(&earlier), all.contains(&earlier));
             assert!(kins.behind(earlier).eq(all.iter().copied().filter(|other| *other > earlier)), "step {step}");
-            let mut rebuilt = Kins::default();
+            let mut rebuilt = SchedulingClasses::default();
             all.iter().rev().for_each(|waiter| rebuilt.insert(*waiter));
             assert_eq!(kins, rebuilt, "step {step}");
         }
@@ -143,12 +143,12 @@ mod tests {
 
     #[test]
     fn they_answer_as_a_set_of_waiters_does() {
-        let (mut kins, mut all) = (Kins::default(), BTreeSet::new());
+        let (mut kins, mut all) = (SchedulingClasses::default(), BTreeSet::new());
         for step in 0..5_000u64 {
             let [tenant, seq, adds, ..] = xxh3_64(&step.to_le_bytes()).to_le_bytes();
             // Kins of up to 1, 4, 16 and 64 tasks.
             let (tenant, seq) = (tenant % 4, u64::from(seq % (1 << (tenant % 4 * 2))));
-            let waiter = Waiter { kin: Kin::first_of(TenantId(tenant.into())), seq: seq / 2, job: JobId(seq) };
+            let waiter = Waiter { kin: SchedulingClass::first_of(TenantId(tenant.into())), seq: seq / 2, job: JobId(seq) };
             assert_eq!(kins.contains(&waiter), all.contains(&waiter));
             if adds % 2 == 0 {
                 kins.insert(waiter);

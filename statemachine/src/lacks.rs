@@ -15,9 +15,9 @@ use crate::state::State;
 /// First word of the reason for which an agent refuses a job for its user's account.
 const ACCOUNT: &str = "ACCOUNT:";
 /// What is remembered of one machine. Jobs that need anything else are tried there again, each time after a longer wait.
-const KNOWN: usize = 1_000;
+const MAX_MISSING_PER_NODE: usize = 1_000;
 /// The same of one job.
-const OF_JOB: usize = 32;
+const MAX_MISSING_PER_JOB: usize = 32;
 
 /// Keeps a job of this user off machines that lack its account.
 pub(crate) fn require_account(shape: &mut Shape, user: &str) {
@@ -26,7 +26,7 @@ pub(crate) fn require_account(shape: &mut Shape, user: &str) {
 
 fn require(shape: &mut Shape, thing: &str) {
     let things = &mut shape.machines.get_or_insert_default().things;
-    if things.len() < OF_JOB {
+    if things.len() < MAX_MISSING_PER_JOB {
         things.insert(thing.to_owned());
     }
 }
@@ -76,7 +76,7 @@ impl State {
         let is_new = self.nodes.update(&node, |node| {
             let is_recent = node.value.registered_clock_ms <= granted_ms;
             let lacks = &mut node.value.lacks;
-            is_recent && lacks.len() < KNOWN && lacks.insert(what.clone())
+            is_recent && lacks.len() < MAX_MISSING_PER_NODE && lacks.insert(what.clone())
         });
         if is_new == Some(true) {
             self.index.lacks.insert((what, node));

@@ -17,16 +17,16 @@ use crate::record::*;
 use crate::retry;
 use crate::retry::REQUEUED_BY;
 use crate::state::State;
-use crate::transition::{self, Burn, By, CloseFacts};
+use crate::transition::{self, AttemptCounter, Trigger, CloseFacts};
 use crate::turns::gpus_of;
 
-const AVOIDED_NODES: usize = 8;
+const MAX_AVOIDED_NODES: usize = 8;
 /// Attempts of a task that are remembered: all of a job that fails, is moved and makes room within reason.
-pub(crate) const ATTEMPT_ROWS: usize = 20;
+pub(crate) const MAX_ATTEMPT_ROWS: usize = 20;
 /// The same at feature level 1.
-const FIRST_ATTEMPT_ROWS: usize = 4;
+const MAX_ATTEMPT_ROWS_LEVEL_1: usize = 4;
 /// Longest text taken from a command, in bytes; the rest is cut off.
-const TEXT_BYTES: usize = 512;
+const MAX_TEXT_BYTES: usize = 512;
 
 /// A verdict to be given.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ impl Ruling {
 }
 
 pub fn clip(text: &str) -> String {
-    text[..text.floor_char_boundary(TEXT_BYTES)].to_owned()
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
 }
 
 impl State {
@@ -305,7 +305,7 @@ impl State {
         }
         let Some(facts) = self.close_facts(ctx, lease, &verdict) else { return };
         let Some(phase) = self.tasks.get(&lease.task).map(|task| &task.value.phase) else { return };
-        let Some(next) = transition::next(phase, By::Close { verdict: verdict.kind, facts }) else { return };
+        let Some(next) = transition::next(phase, Trigger::Close { verdict: verdict.kind, facts }) else { return };
         let outcome = if let Phase::Ended { outcome } = next.phase { Some(outcome) } else { None };
         self.book_attempt(lease, verdict.kind, outcome);
         let cause = self.write_attempt(token, lease, &verdict, &next);
@@ -313,7 +313,7 @@ impl State {
         if next.hold {
             self.jobs.update(&lease.task.job, |job| job.value.holds.launch = true);
         }
-        if next.burns == Some(Burn::Refused) && self.is_of_account(&verdict.text) {
+        if next.burns == Some(AttemptCounter::Refused) && self.is_of_account(&verdict.text) {
             self.keep_to_account(lease.task.job);
         }
         if let Some(outcome) = outcome {
@@ -394,7 +394,7 @@ impl State {
             granted_ms: lease.taken_ms(),
             started_ms: lease.began_ms(),
             ended_ms: self.ended_ms(lease),
-            text: if preempted { loss.told(&verdict.text) } else { verdict.text.clone() },
+            text: if preempted { loss.append_to(&verdict.text) } else { verdict.text.clone() },
             preemptor: verdict.preemptor.filter(|_| preempted),
             lost_gpu_ms: loss.gpu_ms,
             consumed: lease.consumed,
@@ -407,20 +407,20 @@ impl State {
         }
         let (run_ms, gpus) = (self.booked_run_ms(lease), gpus_of(lease));
         let turn_gpu_ms = self.meta.settings.planning.turn_gpu_ms;
-        let most = if self.meta.level < 2 { FIRST_ATTEMPT_ROWS } else { ATTEMPT_ROWS };
+        let most = if self.meta.level < 2 { MAX_ATTEMPT_ROWS_LEVEL_1 } else { MAX_ATTEMPT_ROWS };
         self.tasks.update(&lease.task, |task| {
             let task = &mut task.value;
             task.phase = next.phase.clone();
             task.charge(next.burns);
             task.had.add(run_ms, gpus, turn_gpu_ms);
-            if row.preemptor.is_some() && next.burns == Some(Burn::Preempted) {
+            if row.preemptor.is_some() && next.burns == Some(AttemptCounter::Preempted) {
                 let count = if verdict.for_turn { &mut task.had.given } else { &mut task.displaced };
                 *count = count.saturating_add(1);
             }
-            if let Some(node) = verdict.node.filter(|_| next.burns.is_some_and(|burns| burns != Burn::Refused)) {
+            if let Some(node) = verdict.node.filter(|_| next.burns.is_some_and(|burns| burns != AttemptCounter::Refused)) {
                 task.avoid.retain(|avoided| *avoided != node);
                 task.avoid.push_back(node);
-                while task.avoid.len() > AVOIDED_NODES {
+                while task.avoid.len() > MAX_AVOIDED_NODES {
                     task.avoid.pop_front();
                 }
             }
@@ -501,7 +501,7 @@ impl Task {
         Self {
             phase: Phase::Pending,
             attempt: 0,
-            used: Used::default(),
+            used: AttemptCounts::default(),
             excused_in_row: 0,
             avoid: Default::default(),
             attempts: Default::default(),
@@ -509,30 +509,30 @@ impl Task {
             fence: None,
             displaced: 0,
             checkpoint: None,
-            had: Had::default(),
+            had: TimeSliceUsage::default(),
         }
     }
 
-    fn charge(&mut self, burns: Option<Burn>) {
+    fn charge(&mut self, burns: Option<AttemptCounter>) {
         self.excused_in_row = match burns {
-            Some(Burn::Lost | Burn::Launch | Burn::GpuFault) => self.excused_in_row.saturating_add(1),
-            Some(Burn::Refused) => self.excused_in_row,
+            Some(AttemptCounter::Lost | AttemptCounter::Launch | AttemptCounter::GpuFault) => self.excused_in_row.saturating_add(1),
+            Some(AttemptCounter::Refused) => self.excused_in_row,
             _ => 0,
         };
         let used = &mut self.used;
         let counter = match burns {
             None => return,
-            Some(Burn::Retry) => &mut used.retries,
-            Some(Burn::Lost) if planted(Bug::LostBurnsRetry) => &mut used.retries,
-            Some(Burn::Lost) => &mut used.lost,
-            Some(Burn::Launch) => &mut used.launch,
-            Some(Burn::Refused) => {
+            Some(AttemptCounter::Retry) => &mut used.retries,
+            Some(AttemptCounter::Lost) if planted(Bug::LostBurnsRetry) => &mut used.retries,
+            Some(AttemptCounter::Lost) => &mut used.lost,
+            Some(AttemptCounter::Launch) => &mut used.launch,
+            Some(AttemptCounter::Refused) => {
                 used.refused = used.refused.saturating_add(1);
                 return;
             }
-            Some(Burn::GpuFault) => &mut used.gpu_fault,
-            Some(Burn::Preempted) => &mut used.preempted,
-            Some(Burn::Timeout) => &mut used.timeout,
+            Some(AttemptCounter::GpuFault) => &mut used.gpu_fault,
+            Some(AttemptCounter::Preempted) => &mut used.preempted,
+            Some(AttemptCounter::Timeout) => &mut used.timeout,
         };
         *counter = counter.saturating_add(1);
     }

@@ -8,7 +8,7 @@ use crate::state::{Index, State};
 /// Too few of a license are free for a job.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("needs {needs} of license {name}, {free} of {all} are free")]
-pub struct LicenseLack {
+pub struct LicenseShortage {
     pub name: String,
     pub needs: u32,
     pub free: u32,
@@ -33,11 +33,11 @@ impl State {
     }
 
     /// The first license that keeps the job from starting.
-    pub fn license_lack(&self, spec: &JobSpec) -> Option<LicenseLack> {
+    pub fn license_lack(&self, spec: &JobSpec) -> Option<LicenseShortage> {
         spec.licenses().into_iter().flatten().find_map(|(name, needs)| {
             let all = self.licenses_of(name);
             let free = all.saturating_sub(self.licenses_held(name));
-            (free < *needs).then(|| LicenseLack { name: name.clone(), needs: *needs, free, all })
+            (free < *needs).then(|| LicenseShortage { name: name.clone(), needs: *needs, free, all })
         })
     }
 }

@@ -9,13 +9,13 @@ use crate::record::RemovedMachine;
 use crate::state::State;
 
 /// Machines that were ever removed.
-const REMOVALS: usize = 100_000;
+const MAX_REMOVED_MACHINES: usize = 100_000;
 
 impl State {
     /// Refuses a registration under a name that belongs to another machine.
     pub fn check_key(&self, register: &RegisterNode) -> Result<(), Rejection> {
         if let Some(removed) = self.removed_machines.get(&register.key) {
-            return Err(Rejection::new(Code::MachineRemoved, removed.told()));
+            return Err(Rejection::new(Code::MachineRemoved, removed.rejection_message()));
         }
         let owner = self.key_of(&register.name);
         if owner == MachineKey::NONE || owner == register.key || register.has_join_token {
@@ -50,10 +50,10 @@ impl State {
 
     /// Refuses one more removed machine beyond the limit.
     pub(crate) fn check_removals(&self) -> Result<(), Rejection> {
-        if self.removed_machines.len() < REMOVALS {
+        if self.removed_machines.len() < MAX_REMOVED_MACHINES {
             return Ok(());
         }
-        Err(Rejection::new(Code::Limit, format!("{REMOVALS} machines were removed, which is the limit")))
+        Err(Rejection::new(Code::Limit, format!("{MAX_REMOVED_MACHINES} machines were removed, which is the limit")))
     }
 
     /// From now on the cluster refuses the machine with this key.
@@ -73,7 +73,7 @@ impl State {
 
 impl RemovedMachine {
     /// The text of a refusal.
-    pub fn told(&self) -> String {
+    pub fn rejection_message(&self) -> String {
         format!("{} was removed from this cluster, which refuses its certificate", self.name)
     }
 }

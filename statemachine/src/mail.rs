@@ -11,7 +11,7 @@ use crate::record::*;
 use crate::state::State;
 
 /// All addresses of a job together.
-const ADDRESS_BYTES: usize = 256;
+const MAX_ADDRESS_BYTES: usize = 256;
 
 impl MailType {
     pub const ALL: [MailType; 4] = [MailType::Begin, MailType::End, MailType::Fail, MailType::TimeLimit];
@@ -37,9 +37,9 @@ impl MailType {
 
 /// Why a mail program must not get this text. Such programs read `-x` as an option, `|x` as a command, and `/x`, `./x` and
 /// `+x` as files.
-pub fn wrong_address(addresses: &str) -> Option<String> {
-    if addresses.len() > ADDRESS_BYTES {
-        return Some(format!("has {} bytes, the limit is {ADDRESS_BYTES}", addresses.len()));
+pub fn address_error(addresses: &str) -> Option<String> {
+    if addresses.len() > MAX_ADDRESS_BYTES {
+        return Some(format!("has {} bytes, the limit is {MAX_ADDRESS_BYTES}", addresses.len()));
     }
     let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_good = |one: &str| one.starts_with(is_plain) && one.chars().all(|c| is_plain(c) || "@.+-'=".contains(c));
@@ -49,11 +49,11 @@ pub fn wrong_address(addresses: &str) -> Option<String> {
 
 /// A mail to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Due<'a> {
+pub struct DueMail<'a> {
     /// A job or a whole array.
     pub id: JobId,
     pub job: &'a Job,
-    /// A user's name is not checked by [`wrong_address`].
+    /// A user's name is not checked by [`address_error`].
     pub to: &'a str,
     /// `None`: it has begun.
     pub result: Option<&'a TaskResult>,
@@ -78,7 +78,7 @@ impl State {
     }
 
     /// The mail about an event, while its job is in memory.
-    pub fn mail_about<'a>(&'a self, change: &'a Change) -> Option<Due<'a>> {
+    pub fn mail_about<'a>(&'a self, change: &'a Change) -> Option<DueMail<'a>> {
         let (id, begin, result) = match change {
             Change::JobFenced { task, token } => (self.body_id(task.job), Some(*token), None),
             Change::ResultCommitted { task, result } => (task.job, None, Some(result)),
@@ -91,7 +91,7 @@ impl State {
             None => mailed_begin(job) == begin,
         };
         let to = if mail.to.is_empty() { self.user_name(job.user) } else { mail.to.as_str() };
-        is_due.then_some(Due { id, job, to, result })
+        is_due.then_some(DueMail { id, job, to, result })
     }
 
     /// A job that asks for mail at its begin has the mark once it has run, and no other job has one.

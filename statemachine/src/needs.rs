@@ -9,7 +9,7 @@ use crate::spec::After;
 
 /// Absent fields keep their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewNeeds {
+pub struct RequirementsUpdate {
     pub gpus: Option<NewGpus>,
     /// They share the GPUs of a machine evenly.
     pub ranks_per_node: Option<u16>,
@@ -33,9 +33,9 @@ pub enum NewGpus {
     OnEach(u16),
 }
 
-impl NewNeeds {
+impl RequirementsUpdate {
     /// For the audit log.
-    pub(crate) fn told(&self) -> String {
+    pub(crate) fn audit_text(&self) -> String {
         let Self { gpus, ranks_per_node, gpu_types, cores_per_rank, mem_mib_per_rank, constraint, labels, after } =
             self;
         let listed = |all: Vec<String>| if all.is_empty() { "none".to_owned() } else { all.join(" ") };

@@ -10,7 +10,7 @@ use crate::state::State;
 /// The account that can read the CA's key on a replica's machine: always an admin.
 pub const ROOT: &str = "root";
 /// The record whose role all people have that have none of their own.
-pub const NEWCOMERS: &str = "";
+pub const DEFAULT_ROLE_KEY: &str = "";
 /// The user of the record by which a machine where people log in stands among the tokens: for each of its accounts it
 /// signs passes, with the key that the record names in place of a secret.
 pub const ACCOUNTS: &str = "*";
@@ -26,11 +26,11 @@ pub struct CreateToken {
 }
 
 /// The first of these names, and the number of the others.
-pub fn few<'a>(names: impl Iterator<Item = &'a str>) -> String {
-    const TOLD: usize = 4;
+pub fn abbreviate_names<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    const MAX_LISTED_NAMES: usize = 4;
     let names: Vec<&str> = names.collect();
-    let told = names.iter().take(TOLD).copied().collect::<Vec<_>>().join(", ");
-    match names.len().saturating_sub(TOLD) {
+    let told = names.iter().take(MAX_LISTED_NAMES).copied().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(MAX_LISTED_NAMES) {
         0 => told,
         more => format!("{told} and {more} more"),
     }
@@ -59,7 +59,7 @@ impl State {
         if name == ROOT {
             return Role::Admin;
         }
-        let known = self.people.get(&name.to_owned()).or_else(|| self.people.get(&NEWCOMERS.to_owned()));
+        let known = self.people.get(&name.to_owned()).or_else(|| self.people.get(&DEFAULT_ROLE_KEY.to_owned()));
         known.map_or(Role::User, |person| person.role)
     }
 
@@ -83,7 +83,7 @@ impl State {
     /// An admin whom people can ask: root only if there is no other.
     pub fn an_admin(&self) -> &str {
         // The package's account founds its clusters, and is no person.
-        let is_asked = |name: &str| ![NEWCOMERS, ROOT, "ares"].contains(&name);
+        let is_asked = |name: &str| ![DEFAULT_ROLE_KEY, ROOT, "ares"].contains(&name);
         let mut admins = self.people.iter().filter(|(_, person)| person.role == Role::Admin);
         admins.find(|(name, _)| is_asked(name)).map_or(ROOT, |(name, _)| name.as_str())
     }

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::account::QuotaHit;
 use crate::borrowed::Borrowed;
-use crate::command::{Code, Place, PlacePart, Rejection, decided, stale};
+use crate::command::{Code, TaskPlacement, PlacementPart, Rejection, decided, stale};
 use crate::fit::{self, cores_of};
 use crate::id::*;
 use crate::record::*;
@@ -26,12 +26,12 @@ use crate::state::{State, Timer, TimerKind};
 use crate::turns::gpus_of;
 
 /// How long after its grace, in ms, a lease with a verdict still counts as about to free its GPUs.
-const OVERDUE_MS: u64 = 10_000;
+const DRAIN_TIMEOUT_MS: u64 = 10_000;
 /// Most tasks of one array for which room is made at a time.
-pub const ARRAY_CLAIMS: u32 = 64;
+pub const MAX_ARRAY_CLAIMS: u32 = 64;
 /// Least run time, in ms, of a job that has used up its limit on preemptions; each further preemption adds as much. So
 /// above the limit preemption is delayed, but not ruled out.
-const OVER_BUDGET_MS: u64 = 3_600_000;
+const OVER_BUDGET_MIN_RUN_MS: u64 = 3_600_000;
 
 /// Work that is lost if an attempt ends: since its newest checkpoint, or since its start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +45,7 @@ pub struct Loss {
 
 impl Loss {
     /// The text of a verdict, with the loss added.
-    pub(crate) fn told(self, text: &str) -> String {
+    pub(crate) fn append_to(self, text: &str) -> String {
         let lost = match (self.started, self.checkpoint_ms) {
             (false, _) => "nothing was lost, it had not started".to_owned(),
             (true, None) => format!("{} GPU-s lost since its start", self.gpu_ms / 1_000),
@@ -99,7 +99,7 @@ pub enum Reach {
 
 /// What a waiting task may do to leases. Chosen victims are counted, as they affect what else may end.
 #[derive(Clone, Debug)]
-pub struct Rights<'a> {
+pub struct PreemptionRights<'a> {
     state: &'a State,
     priority: i32,
     by_class: bool,
@@ -120,7 +120,7 @@ pub struct Rights<'a> {
     reach: Reach,
 }
 
-impl<'a> Rights<'a> {
+impl<'a> PreemptionRights<'a> {
     /// `None` if the task may end no lease. `asks` is what the task would take; `planned` is what tenants, including
     /// those above them, get in addition to the state.
     pub fn new(state: &'a State, task: TaskKey, asks: &Amounts, planned: &BTreeMap<TenantId, Amounts>) -> Option<Self> {
@@ -184,7 +184,7 @@ impl<'a> Rights<'a> {
         let equal = || job.spec.priority == self.priority && (self.chain.first() == Some(&job.tenant) || borrows());
         let by_turn = self.by_turn && equal() && state.gives_turn(lease);
         if !by_turn {
-            state.may_make_room(lease)?;
+            state.may_be_preempted(lease)?;
         }
         let is_above = |id: TenantId| state.tenant_chain(job.tenant).any(|(other, _)| other == id);
         let by_class = self.by_class && job.spec.priority < self.priority && state.is_preemptible(job);
@@ -213,7 +213,7 @@ impl<'a> Rights<'a> {
             return Err(Protection::Guarantee);
         }
         // A turn is no ground for this, so it does not lift the limit on preemptions either.
-        state.may_make_room(lease)?;
+        state.may_be_preempted(lease)?;
         let borrowed = self.borrowed.get_or_init(|| Borrowed::without(state, &self.counted));
         let may_lose = loses().all(|loss| keeps(loss) || borrowed.has(token, loss.0, loss.2));
         if may_lose { Ok(Ground::Reclaim) } else { Err(Protection::Guarantee) }
@@ -333,11 +333,11 @@ impl State {
     }
 
     /// Whether the lease may be ended for some task, as far as the lease itself decides it.
-    pub fn may_make_room(&self, lease: &Lease) -> Result<(), Protection> {
+    pub fn may_be_preempted(&self, lease: &Lease) -> Result<(), Protection> {
         if let Some(verdict) = &lease.verdict {
             return Err(Protection::Decided(verdict.kind));
         }
-        let (made, budget) = (self.made_room(lease), self.meta.settings.planning.preemptions);
+        let (made, budget) = (self.preemption_count(lease), self.meta.settings.planning.preemptions);
         if made >= budget && (budget == 0 || self.meta.level < 2) {
             return Err(Protection::Budget(made));
         }
@@ -372,14 +372,14 @@ impl State {
         let since_ms = lease.started_ms.unwrap_or(lease.granted_ms);
         let planning = &self.meta.settings.planning;
         let over =
-            if self.meta.level < 2 { 0 } else { (self.made_room(lease) + 1).saturating_sub(planning.preemptions) };
-        let least_ms = planning.min_run_ms.max(u64::from(over).saturating_mul(OVER_BUDGET_MS));
+            if self.meta.level < 2 { 0 } else { (self.preemption_count(lease) + 1).saturating_sub(planning.preemptions) };
+        let least_ms = planning.min_run_ms.max(u64::from(over).saturating_mul(OVER_BUDGET_MIN_RUN_MS));
         let until_ms = since_ms.saturating_add(least_ms);
         (until_ms > self.meta.clock_ms).then_some(until_ms)
     }
 
     /// How often the lease's task has made room for others.
-    fn made_room(&self, lease: &Lease) -> u32 {
+    fn preemption_count(&self, lease: &Lease) -> u32 {
         self.tasks.get(&lease.task).map_or(0, |task| u32::from(task.value.displaced))
     }
 
@@ -407,7 +407,7 @@ impl State {
     }
 
     /// The parts of a node that are kept for other tasks.
-    fn claimed(&self, node: NodeId, task: TaskKey) -> impl Iterator<Item = (&Claim, &PlacePart)> + '_ {
+    fn claimed(&self, node: NodeId, task: TaskKey) -> impl Iterator<Item = (&Claim, &PlacementPart)> + '_ {
         let first = (node, TaskKey { job: JobId(0), index: 0 });
         let here = self.index.claims.range(first..).take_while(move |(of, _)| *of == node);
         let others = here.filter(move |(_, other)| *other != task);
@@ -462,7 +462,7 @@ impl State {
     /// The lease has a verdict and its grace is about to end, so its resources can be counted on.
     fn is_draining(&self, lease: &Lease) -> bool {
         let grace_ms = self.jobs.get(&lease.task.job).map_or(0, |job| job.value.spec.kill_grace_ms);
-        let by_ms = |verdict: &Verdict| verdict.clock_ms.saturating_add(grace_ms).saturating_add(OVERDUE_MS);
+        let by_ms = |verdict: &Verdict| verdict.clock_ms.saturating_add(grace_ms).saturating_add(DRAIN_TIMEOUT_MS);
         let in_time = lease.verdict.as_ref().is_some_and(|verdict| self.meta.clock_ms <= by_ms(verdict));
         in_time && lease.parts.iter().all(|part| part.state != PartState::Stuck)
     }
@@ -509,7 +509,7 @@ impl State {
 
     /// The first task of an array that may start and has no claim.
     pub fn unclaimed_task(&self, array: JobId) -> Option<TaskKey> {
-        let mut next = (0..ARRAY_CLAIMS).map_while(|nth| self.task_to_start(array, nth));
+        let mut next = (0..MAX_ARRAY_CLAIMS).map_while(|nth| self.task_to_start(array, nth));
         next.find(|task| !self.claims.contains(task))
     }
 
@@ -519,11 +519,11 @@ impl State {
 
     /// The tasks whose claim a placement may use: its own, or any of the same array with these GPUs and devices. The next
     /// task of an array takes whichever room is free first.
-    pub(crate) fn claimants(&self, place: &Place) -> Vec<TaskKey> {
+    pub(crate) fn claimants(&self, place: &TaskPlacement) -> Vec<TaskKey> {
         if !self.has_many_claims(place.task.job) {
             return vec![place.task];
         }
-        let is_same = |kept: &PlacePart, part: &PlacePart| {
+        let is_same = |kept: &PlacementPart, part: &PlacementPart| {
             kept.node == part.node && mask_of(kept) == mask_of(part) && kept.devices == part.devices
         };
         let is_used = |claim: &Claim| {
@@ -587,6 +587,6 @@ impl Claim {
 }
 
 /// The slots of the part's GPUs as a mask.
-pub fn mask_of(part: &PlacePart) -> u128 {
+pub fn mask_of(part: &PlacementPart) -> u128 {
     part.gpu_order.iter().filter(|slot| **slot < 128).fold(0, |mask, slot| mask | 1 << slot)
 }

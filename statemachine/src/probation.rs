@@ -5,7 +5,7 @@ use crate::id::NodeId;
 use crate::record::{Node, Probation};
 use crate::state::State;
 
-const PROBATION_MS: u64 = 7 * 24 * 3_600_000;
+const PROBATION_PERIOD_MS: u64 = 7 * 24 * 3_600_000;
 
 impl Node {
     pub fn is_on_probation(&self, clock_ms: u64) -> bool {
@@ -29,7 +29,7 @@ impl State {
     }
 
     fn start_probation(&mut self, node: NodeId, awaits_return: bool) {
-        let until_ms = self.meta.clock_ms.saturating_add(PROBATION_MS);
+        let until_ms = self.meta.clock_ms.saturating_add(PROBATION_PERIOD_MS);
         self.nodes.update(&node, |node| node.value.probation = Probation { until_ms, awaits_return });
     }
 }

@@ -9,13 +9,13 @@
 
 use crate::command::{Code, Rejection};
 use crate::id::*;
-use crate::record::{Reservation, Whom};
+use crate::record::{Reservation, ReservationPurpose};
 use crate::spec::JobSpec;
 use crate::state::{Calendar, CalendarKind, Index, State};
 
 impl Reservation {
     pub fn is_maintenance(&self) -> bool {
-        self.whom == Whom::Maintenance
+        self.whom == ReservationPurpose::Maintenance
     }
 
     /// Both reservations have a machine in common at the same time.

@@ -9,14 +9,14 @@ use crate::spec::Retry;
 /// How the verdict of a requeued attempt begins.
 pub(crate) const REQUEUED_BY: &str = "requeued by";
 /// An attempt that is requeued within this run time was requeued early.
-const EARLY_REQUEUE_MS: u64 = 60_000;
+const EARLY_REQUEUE_THRESHOLD_MS: u64 = 60_000;
 /// Consecutive early requeues that have no backoff.
 const FREE_REQUEUES: usize = 2;
 
 /// Which backoff (from 1) follows an attempt that ends with `verdict` after `run_ms`, if the task is in a requeue loop.
 pub(crate) fn nth_requeue_backoff(task: &Task, verdict: &Verdict, run_ms: u64) -> Option<u32> {
     let is_early = |kind: VerdictKind, text: &str, run_ms: u64| {
-        kind == VerdictKind::Preempted && text.starts_with(REQUEUED_BY) && run_ms < EARLY_REQUEUE_MS
+        kind == VerdictKind::Preempted && text.starts_with(REQUEUED_BY) && run_ms < EARLY_REQUEUE_THRESHOLD_MS
     };
     if !is_early(verdict.kind, &verdict.text, run_ms) {
         return None;

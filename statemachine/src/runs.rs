@@ -3,23 +3,23 @@
 //! forgotten, and so are the users whose last job ended longest ago.
 
 use crate::id::UserId;
-pub use crate::record::runs::{OfLimit, Runs};
+pub use crate::record::runs::{RuntimesForLimit, RuntimeHistory};
 use crate::record::{Lease, Verdict, VerdictKind};
 use crate::state::State;
 
 /// Ended jobs that a guess is based on. The next job rarely runs longer than the longest of four, and four are soon
 /// replaced.
-pub const REMEMBERED: usize = 4;
+pub const MAX_SAMPLES: usize = 4;
 /// Time limits remembered per user.
-pub const LIMITS: usize = 32;
+pub const MAX_LIMITS_PER_USER: usize = 32;
 /// Users remembered: some megabytes.
-pub const USERS: usize = 10_000;
+pub const MAX_USERS: usize = 10_000;
 /// With fewer jobs of the same limit than this, the user's last jobs of any limit tell more.
-const TELLING: usize = 2;
+const MIN_SAMPLES: usize = 2;
 /// The assumed run time of a job without a limit whose user has no ended jobs: a week.
-const UNLIMITED_MS: u64 = 7 * 24 * 3_600_000;
+const DEFAULT_RUNTIME_MS: u64 = 7 * 24 * 3_600_000;
 
-impl Runs {
+impl RuntimeHistory {
     /// Records the run time of a job with this limit (0 = none).
     pub fn learn(&mut self, limit_ms: u64, ran_ms: u64, clock_ms: u64) {
         self.learned = self.learned.saturating_add(1);
@@ -28,7 +28,7 @@ impl Runs {
         let of_limit = self.by_limit.entry(limit_ms).or_default();
         of_limit.at = self.learned;
         note(&mut of_limit.last_ms, ran_ms);
-        if self.by_limit.len() > LIMITS {
+        if self.by_limit.len() > MAX_LIMITS_PER_USER {
             let oldest = self.by_limit.iter().min_by_key(|(_, of_limit)| of_limit.at).map(|(limit_ms, _)| *limit_ms);
             oldest.and_then(|limit_ms| self.by_limit.remove(&limit_ms));
         }
@@ -38,32 +38,32 @@ impl Runs {
     /// jobs with the same limit, or with any limit if there are too few. Never above the limit.
     pub fn guess_ms(&self, limit_ms: u64) -> u64 {
         let alike = self.by_limit.get(&limit_ms).map(|of_limit| &of_limit.last_ms);
-        let alike = alike.filter(|last_ms| last_ms.len() >= TELLING).unwrap_or(&self.last_ms);
+        let alike = alike.filter(|last_ms| last_ms.len() >= MIN_SAMPLES).unwrap_or(&self.last_ms);
         let most_ms = if limit_ms == 0 { u64::MAX } else { limit_ms };
-        alike.iter().max().map_or(unknown_ms(limit_ms), |ran_ms| *ran_ms).min(most_ms).max(1)
+        alike.iter().max().map_or(default_estimate_ms(limit_ms), |ran_ms| *ran_ms).min(most_ms).max(1)
     }
 
     pub(crate) fn is_bounded(&self) -> bool {
-        let few = |last_ms: &Vec<u64>| (1..=REMEMBERED).contains(&last_ms.len());
-        let of_limit = |of_limit: &OfLimit| few(&of_limit.last_ms) && of_limit.at <= self.learned;
-        few(&self.last_ms) && (1..=LIMITS).contains(&self.by_limit.len()) && self.by_limit.values().all(of_limit)
+        let few = |last_ms: &Vec<u64>| (1..=MAX_SAMPLES).contains(&last_ms.len());
+        let of_limit = |of_limit: &RuntimesForLimit| few(&of_limit.last_ms) && of_limit.at <= self.learned;
+        few(&self.last_ms) && (1..=MAX_LIMITS_PER_USER).contains(&self.by_limit.len()) && self.by_limit.values().all(of_limit)
     }
 }
 
 /// The assumed run time in ms of a job whose user has no ended jobs: its limit (0 = none).
-pub fn unknown_ms(limit_ms: u64) -> u64 {
-    if limit_ms == 0 { UNLIMITED_MS } else { limit_ms }
+pub fn default_estimate_ms(limit_ms: u64) -> u64 {
+    if limit_ms == 0 { DEFAULT_RUNTIME_MS } else { limit_ms }
 }
 
 fn note(last_ms: &mut Vec<u64>, ran_ms: u64) {
     last_ms.insert(0, ran_ms);
-    last_ms.truncate(REMEMBERED);
+    last_ms.truncate(MAX_SAMPLES);
 }
 
 impl State {
-    /// [`Runs::guess_ms`], also for users without ended jobs.
+    /// [`RuntimeHistory::guess_ms`], also for users without ended jobs.
     pub fn guess_ms(&self, user: UserId, limit_ms: u64) -> u64 {
-        self.runs.get(&user).map_or_else(|| unknown_ms(limit_ms), |runs| runs.guess_ms(limit_ms))
+        self.runs.get(&user).map_or_else(|| default_estimate_ms(limit_ms), |runs| runs.guess_ms(limit_ms))
     }
 
     /// Records the run time of the last attempt of a job that ended. Attempts that the cluster ended don't count, nor
@@ -92,13 +92,13 @@ impl State {
                 self.index.learned.remove(&(before_ms, user));
             }
             None => {
-                let mut runs = Runs::default();
+                let mut runs = RuntimeHistory::default();
                 runs.learn(limit_ms, ran_ms, clock_ms);
                 self.runs.insert(user, runs);
             }
         }
         self.index.learned.insert((clock_ms, user));
-        if self.runs.len() > USERS
+        if self.runs.len() > MAX_USERS
             && let Some((_, oldest)) = self.index.learned.remove_min()
         {
             self.runs.remove(&oldest);
@@ -112,7 +112,7 @@ mod tests {
 
     #[test]
     fn the_longest_of_the_last_four_alike() {
-        let mut runs = Runs::default();
+        let mut runs = RuntimeHistory::default();
         runs.learn(3_600, 50, 1);
         // A single job with this limit counts no more than one with any limit.
         assert_eq!((runs.guess_ms(3_600), runs.guess_ms(600), runs.guess_ms(20)), (50, 50, 20));
@@ -121,13 +121,13 @@ mod tests {
         assert_eq!((runs.guess_ms(3_600), runs.guess_ms(600), runs.guess_ms(0)), (60, 400, 400));
         (4..8).for_each(|at| runs.learn(3_600, 7, at));
         assert_eq!((runs.guess_ms(3_600), runs.guess_ms(600), runs.clock_ms), (7, 7, 7));
-        assert_eq!((unknown_ms(5), unknown_ms(0)), (5, UNLIMITED_MS));
+        assert_eq!((default_estimate_ms(5), default_estimate_ms(0)), (5, DEFAULT_RUNTIME_MS));
     }
 
     #[test]
     fn the_limit_that_was_not_used_for_longest_is_forgotten() {
-        let mut runs = Runs::default();
-        for at in 0..LIMITS as u64 {
+        let mut runs = RuntimeHistory::default();
+        for at in 0..MAX_LIMITS_PER_USER as u64 {
             runs.learn(at + 1, 1, at);
         }
         runs.learn(1, 1, 99);

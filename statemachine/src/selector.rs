@@ -12,13 +12,13 @@ pub use crate::record::selector::{Constraint, Selector};
 use crate::spec::Shape;
 
 /// Longest constraint, in bytes.
-const BYTES: usize = 1_024;
+const MAX_CONSTRAINT_BYTES: usize = 1_024;
 /// Most terms of a constraint, in all its alternatives.
-const TERMS: usize = 16;
+const MAX_TERMS: usize = 16;
 /// Most machine names in both lists together.
-const NAMES: usize = 128;
+const MAX_NODE_NAMES: usize = 128;
 /// Types of devices that a job may ask for, licenses included.
-const DEVICES: usize = 16;
+const MAX_DEVICE_TYPES: usize = 16;
 /// The label of machines that run containers, which their agents set. Its value names the program.
 const CONTAINERS: &str = "containers";
 /// Keeps out a machine that the job's user has no account on.
@@ -54,8 +54,8 @@ impl FromStr for Constraint {
         if text.trim().is_empty() {
             return Ok(Self::default());
         }
-        if text.len() > BYTES {
-            return Err(format!("{} bytes, the limit is {BYTES}", text.len()));
+        if text.len() > MAX_CONSTRAINT_BYTES {
+            return Err(format!("{} bytes, the limit is {MAX_CONSTRAINT_BYTES}", text.len()));
         }
         let alternative = |text: &str| text.split('&').map(|term| term.trim().parse()).collect();
         let alternatives = text.split('|').map(alternative).collect::<Result<Vec<Vec<Term>>, String>>()?;
@@ -68,11 +68,11 @@ impl Constraint {
     fn wrong(&self) -> Option<String> {
         let terms = self.0.iter().fold(0usize, |sum, terms| sum.saturating_add(terms.len()));
         let bytes = self.to_string().len();
-        if terms > TERMS {
-            return Some(format!("{terms} terms, the limit is {TERMS}"));
+        if terms > MAX_TERMS {
+            return Some(format!("{terms} terms, the limit is {MAX_TERMS}"));
         }
-        if bytes > BYTES {
-            return Some(format!("{bytes} bytes, the limit is {BYTES}"));
+        if bytes > MAX_CONSTRAINT_BYTES {
+            return Some(format!("{bytes} bytes, the limit is {MAX_CONSTRAINT_BYTES}"));
         }
         // An empty alternative would allow every machine.
         self.0.iter().any(Vec::is_empty).then(|| "an alternative has no term".to_owned())
@@ -138,7 +138,7 @@ impl Selector {
     }
 
     /// What the job's user wrote about machines.
-    pub fn asked(&self) -> Self {
+    pub fn user_specified(&self) -> Self {
         Self { account: String::new(), things: BTreeSet::new(), containers: false, ..self.clone() }
     }
 
@@ -166,10 +166,10 @@ impl Selector {
     }
 
     /// What is wrong with the selector, for a gang of `nodes` machines.
-    pub(crate) fn wrong(&self, nodes: u16) -> Option<String> {
+    pub(crate) fn validation_error(&self, nodes: u16) -> Option<String> {
         let names = self.only.len().saturating_add(self.without.len());
-        if names > NAMES {
-            return Some(format!("shape.nodelist and shape.exclude have {names} names, the limit is {NAMES}"));
+        if names > MAX_NODE_NAMES {
+            return Some(format!("shape.nodelist and shape.exclude have {names} names, the limit is {MAX_NODE_NAMES}"));
         }
         if let Some(both) = self.only.intersection(&self.without).next() {
             return Some(format!("shape.nodelist and shape.exclude both name {:?}", crate::lease::clip(both)));
@@ -180,8 +180,8 @@ impl Selector {
                 "shape.nodelist has {named} names, shape.nodes is {nodes}: it must name as many or more"
             ));
         }
-        if self.devices.len() > DEVICES {
-            return Some(format!("devices names {} types, the limit is {DEVICES}", self.devices.len()));
+        if self.devices.len() > MAX_DEVICE_TYPES {
+            return Some(format!("devices names {} types, the limit is {MAX_DEVICE_TYPES}", self.devices.len()));
         }
         if let Some((of, _)) = self.devices.iter().find(|(_, count)| **count == 0) {
             return Some(format!("devices asks for 0 of {:?}, must be at least 1", crate::lease::clip(of)));
@@ -236,10 +236,10 @@ mod tests {
             let told = wrong.parse::<Constraint>().unwrap_err();
             assert!(told.contains("is none of KEY=VALUE, KEY!=VALUE and KEY"), "{wrong}: {told}");
         }
-        let many = vec!["a"; TERMS + 1];
+        let many = vec!["a"; MAX_TERMS + 1];
         assert_eq!(many.join("|").parse::<Constraint>(), Err("17 terms, the limit is 16".into()));
         assert!(many[1..].join("&").parse::<Constraint>().is_ok());
-        let long = "x".repeat(BYTES + 1);
+        let long = "x".repeat(MAX_CONSTRAINT_BYTES + 1);
         assert_eq!(long.parse::<Constraint>(), Err("1025 bytes, the limit is 1024".into()));
     }
 

@@ -2,16 +2,16 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 
 /// Default lease of jobs below feature level 2, in ms; servers put it into the submission.
-pub const FORMER_LEASE_MS: u64 = 300_000;
+pub const LEVEL_1_LEASE_TTL_MS: u64 = 300_000;
 /// Default lease of jobs, in ms, unless operators set another. It is long enough that an upgrade or the replacement of
 /// a switch ends no job.
-pub const LEASE_MS: u64 = 15 * 60_000;
+pub const DEFAULT_LEASE_TTL_MS: u64 = 15 * 60_000;
 
 /// A lease without expiry, from level 3 on. As a plain 100 years it needs no special case in agents and shims.
-pub const UNLIMITED_LEASE_MS: u64 = 36_525 * 24 * 3_600_000;
+pub const UNLIMITED_LEASE_TTL_MS: u64 = 36_525 * 24 * 3_600_000;
 
 /// The operators' policy: the planner's order, and what is protected from preemption.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,16 +35,16 @@ pub struct Planning {
     /// A job that takes turns and has waited this long in all goes first, and no other job's turn ends it; 0 = never.
     pub turn_wait_ms: u64,
     /// Priority class of jobs that name none; empty = no class.
-    #[serde(with = "Grown::<18>")]
+    #[serde(with = "Extension::<18>")]
     pub default_class: String,
     /// The highest priority that a job may name without a class; absent = any.
-    #[serde(with = "Grown::<20>")]
+    #[serde(with = "Extension::<20>")]
     pub max_priority: Option<i32>,
-    /// Default lease of jobs; 0 = [`LEASE_MS`].
-    #[serde(with = "Grown::<22>")]
+    /// Default lease of jobs; 0 = [`DEFAULT_LEASE_TTL_MS`].
+    #[serde(with = "Extension::<22>")]
     pub lease_ms: u64,
     /// The URL to which the leader sends the trace of each job that ends; empty = none.
-    #[serde(with = "Grown::<79>")]
+    #[serde(with = "Extension::<79>")]
     pub trace_collector: String,
 }
 

@@ -1,5 +1,5 @@
 //! What people see of each other's jobs in a secure cluster. Each answer about a job, from memory or from history, is made
-//! of the records that `State::seen` returns.
+//! of the records that `State::redacted` returns.
 
 use std::borrow::Cow;
 
@@ -16,7 +16,7 @@ pub struct Reader<'a> {
 
 /// A job's records, as far as a reader may see them.
 #[derive(Clone, Debug)]
-pub struct Seen<'a> {
+pub struct RedactedJob<'a> {
     /// Hidden: its labels.
     pub job: Cow<'a, Job>,
     /// Absent if it is hidden.
@@ -28,15 +28,15 @@ pub struct Seen<'a> {
 
 impl State {
     /// The job's records for this reader. Without one, as in an open cluster, nothing is hidden.
-    pub fn seen<'a>(
+    pub fn redacted<'a>(
         &self,
         reader: Option<Reader<'_>>,
         job: &'a Job,
         body: Option<&'a Body>,
         task: Option<&'a Task>,
-    ) -> Seen<'a> {
+    ) -> RedactedJob<'a> {
         if reader.is_none_or(|reader| self.shows_all(reader, job)) {
-            return Seen { job: Cow::Borrowed(job), body, task: task.map(Cow::Borrowed), is_partial: false };
+            return RedactedJob { job: Cow::Borrowed(job), body, task: task.map(Cow::Borrowed), is_partial: false };
         }
         let mut job = job.clone();
         job.spec.labels.clear();
@@ -45,7 +45,7 @@ impl State {
             task.attempts.iter_mut().for_each(|attempt| attempt.text.clear());
             Cow::Owned(task)
         });
-        Seen { job: Cow::Owned(job), body: None, task, is_partial: true }
+        RedactedJob { job: Cow::Owned(job), body: None, task, is_partial: true }
     }
 
     /// The present role counts, so that it can be taken from a person who watches.

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 
 use crate::id::*;
-use crate::kins::Kins;
+use crate::kins::SchedulingClasses;
 use crate::record::event::Event;
-use crate::record::runs::Runs;
+use crate::record::runs::RuntimeHistory;
 use crate::record::*;
 use crate::ring::Ring;
 use crate::spec::After;
@@ -30,7 +30,7 @@ pub struct State {
     pub priorities: Table<String, Priority>,
     pub claims: Table<TaskKey, Claim>,
     pub reservations: Table<ReservationId, Reservation>,
-    pub runs: Table<UserId, Runs>,
+    pub runs: Table<UserId, RuntimeHistory>,
     pub sessions: Table<SessionId, Session>,
     pub locks: Table<String, Versioned<Lock>>,
     /// Clients' own keys, by their whole text.
@@ -51,7 +51,7 @@ pub struct State {
     /// The audit log in pages, by the number of their first record; empty below level 2.
     pub audit: Table<u64, AuditPage>,
     /// What attempts used, and how long jobs waited, by day; empty below level 2.
-    pub spent: Table<Account, Spent>,
+    pub spent: Table<Account, ResourceTime>,
     pub waits: Table<Account, Waits>,
     /// The same as counters, by the name of a top tenant.
     pub totals: Table<String, Totals>,
@@ -76,7 +76,7 @@ pub struct Index {
     /// Tasks that may be placed, in the planner's order: tenant, queue, priority descending, `seq`.
     pub queue: OrdMap<QueueKey, ()>,
     /// The same tasks, grouped by what makes them alike to the planner.
-    pub kins: Kins,
+    pub kins: SchedulingClasses,
     /// PENDING tasks whose job is on hold.
     pub waiting: OrdSet<TaskKey>,
     pub timers: OrdSet<Timer>,
@@ -139,7 +139,7 @@ pub struct Index {
     /// Bytes of all of clients' own keys and their values.
     pub user_bytes: u64,
     /// Jobs that may run in another cluster, and wait for room alone.
-    pub leavers: OrdSet<Leaver>,
+    pub leavers: OrdSet<SpilloverKey>,
     /// Jobs that are lent, by the partner and the loan.
     pub loans: OrdMap<([u8; 16], Token), JobId>,
     /// Guests that may live only while their home is heard.
@@ -147,10 +147,10 @@ pub struct Index {
 }
 
 /// Sorts by priority descending, then submission.
-pub type Leaver = (std::cmp::Reverse<i32>, u64, JobId);
+pub type SpilloverKey = (std::cmp::Reverse<i32>, u64, JobId);
 
 impl Job {
-    pub(crate) fn place_among_leavers(&self, id: JobId) -> Leaver {
+    pub(crate) fn place_among_leavers(&self, id: JobId) -> SpilloverKey {
         (std::cmp::Reverse(self.spec.priority), self.seq, id)
     }
 }
@@ -193,7 +193,7 @@ pub(crate) const HOUR_MS: u64 = 3_600_000;
 
 /// What makes waiting jobs alike to the planner: they differ in nothing but their turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Kin {
+pub struct SchedulingClass {
     pub tenant: TenantId,
     pub queue: QueueId,
     pub priority: std::cmp::Reverse<i32>,
@@ -208,9 +208,9 @@ pub struct Kin {
     pub turn_hour: u64,
 }
 
-impl Kin {
+impl SchedulingClass {
     /// `task` is absent while the task has never left its first PENDING.
-    pub fn of(job: &Job, task: Option<&Task>) -> Self {
+    pub fn new(job: &Job, task: Option<&Task>) -> Self {
         let had = task.map(|task| task.had).filter(|had| had.turn && job.spec.limit_ms == 0);
         Self {
             tenant: job.tenant,
@@ -257,20 +257,20 @@ impl Kin {
 /// A waiting task among its kin, in order of submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Waiter {
-    pub kin: Kin,
+    pub kin: SchedulingClass,
     pub seq: u64,
     pub job: JobId,
 }
 
 impl Waiter {
     /// Sorts before every waiter of the kin.
-    pub fn first_of(kin: Kin) -> Self {
+    pub fn first_of(kin: SchedulingClass) -> Self {
         Self { kin, seq: 0, job: JobId(0) }
     }
 
     /// The key of the same task in `Index::queue`.
     pub fn key(&self) -> QueueKey {
-        let Kin { tenant, queue, priority, .. } = self.kin;
+        let SchedulingClass { tenant, queue, priority, .. } = self.kin;
         QueueKey { tenant, queue, priority, seq: self.seq, task: TaskKey::only(self.job) }
     }
 }

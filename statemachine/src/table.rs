@@ -180,12 +180,12 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
     }
 
     /// About how many rows have changed since the last cut; 0 only if none has.
-    pub(crate) fn uncut_rows(&self) -> usize {
+    pub(crate) fn unflushed_rows(&self) -> usize {
         self.uncut
     }
 
     /// Their keys, in order.
-    pub(crate) fn changed_since_cut(&self) -> impl Iterator<Item = &K> {
+    pub(crate) fn changed_since_flush(&self) -> impl Iterator<Item = &K> {
         self.cut.iter().flat_map(|cut| cut.diff(&self.rows)).map(key_of)
     }
 
@@ -260,7 +260,7 @@ mod tests {
         table.mark_cut();
         table.insert(3, "c".into());
         (0..9).for_each(|_| table.update(&3, |text| text.push('d')).expect("row 3"));
-        assert_eq!((table.changed_since_cut().collect::<Vec<_>>(), table.uncut_rows()), (vec![&3], 1));
+        assert_eq!((table.changed_since_flush().collect::<Vec<_>>(), table.unflushed_rows()), (vec![&3], 1));
     }
 
     #[test]

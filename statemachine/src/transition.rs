@@ -6,7 +6,7 @@ use crate::record::{Phase, TaskOutcome, VerdictKind};
 
 /// An event that may change a task's phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum By {
+pub(crate) enum Trigger {
     /// A plan placed the task.
     Grant { token: Token },
     /// A cancel or a missed deadline, for a task without a lease.
@@ -38,7 +38,7 @@ pub(crate) struct CloseFacts {
 
 /// The counter of `Used` that an attempt is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Burn {
+pub(crate) enum AttemptCounter {
     Retry,
     Lost,
     Launch,
@@ -52,49 +52,49 @@ pub(crate) enum Burn {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Next {
     pub phase: Phase,
-    pub burns: Option<Burn>,
+    pub burns: Option<AttemptCounter>,
     /// Whether to put the job on hold, as its excused attempts are used up.
     pub hold: bool,
 }
 
 /// The task's next phase; `None` if this event can't happen in the present phase.
-pub(crate) fn next(from: &Phase, by: By) -> Option<Next> {
+pub(crate) fn next(from: &Phase, by: Trigger) -> Option<Next> {
     use TaskOutcome::*;
     let to = |phase, burns| Some(Next { phase, burns, hold: false });
     let end = |outcome, burns| to(Phase::Ended { outcome }, burns);
     match (from, by) {
-        (Phase::Pending, By::Grant { token }) => to(Phase::Leased { token }, None),
-        (Phase::Pending | Phase::Retrying { .. }, By::Cancel) => end(Cancelled, None),
-        (Phase::Pending | Phase::Retrying { .. }, By::Skip) => end(Skipped, None),
-        (Phase::Retrying { .. }, By::BackoffOver) => to(Phase::Pending, None),
-        (Phase::Leased { .. }, By::Close { verdict, facts }) => {
+        (Phase::Pending, Trigger::Grant { token }) => to(Phase::Leased { token }, None),
+        (Phase::Pending | Phase::Retrying { .. }, Trigger::Cancel) => end(Cancelled, None),
+        (Phase::Pending | Phase::Retrying { .. }, Trigger::Skip) => end(Skipped, None),
+        (Phase::Retrying { .. }, Trigger::BackoffOver) => to(Phase::Pending, None),
+        (Phase::Leased { .. }, Trigger::Close { verdict, facts }) => {
             let again = Phase::Retrying { not_before_ms: facts.not_before_ms };
             match (verdict, facts) {
                 (VerdictKind::Succeeded, _) => end(Succeeded, None),
                 (VerdictKind::Cancelled, _) => end(Cancelled, None),
-                (VerdictKind::TimedOut, _) => end(TimedOut, Some(Burn::Timeout)),
+                (VerdictKind::TimedOut, _) => end(TimedOut, Some(AttemptCounter::Timeout)),
                 (VerdictKind::Failed | VerdictKind::LaunchJob, CloseFacts { retry_left: false, .. }) => {
                     end(Failed, None)
                 }
                 (_, CloseFacts { stop: true, .. }) => end(Cancelled, None),
-                (VerdictKind::Failed | VerdictKind::LaunchJob, _) => to(again, Some(Burn::Retry)),
-                (VerdictKind::Preempted, CloseFacts { requeue_loop: true, .. }) => to(again, Some(Burn::Preempted)),
-                (VerdictKind::Preempted, _) => to(Phase::Pending, Some(Burn::Preempted)),
-                (VerdictKind::LaunchNode, CloseFacts { refused: true, .. }) => to(Phase::Pending, Some(Burn::Refused)),
+                (VerdictKind::Failed | VerdictKind::LaunchJob, _) => to(again, Some(AttemptCounter::Retry)),
+                (VerdictKind::Preempted, CloseFacts { requeue_loop: true, .. }) => to(again, Some(AttemptCounter::Preempted)),
+                (VerdictKind::Preempted, _) => to(Phase::Pending, Some(AttemptCounter::Preempted)),
+                (VerdictKind::LaunchNode, CloseFacts { refused: true, .. }) => to(Phase::Pending, Some(AttemptCounter::Refused)),
                 (VerdictKind::Lost | VerdictKind::LaunchNode | VerdictKind::GpuFault, facts) => {
                     let burns = match verdict {
-                        VerdictKind::Lost => Burn::Lost,
-                        VerdictKind::GpuFault => Burn::GpuFault,
-                        _ => Burn::Launch,
+                        VerdictKind::Lost => AttemptCounter::Lost,
+                        VerdictKind::GpuFault => AttemptCounter::GpuFault,
+                        _ => AttemptCounter::Launch,
                     };
                     let phase = if facts.excused_out { Phase::Pending } else { again };
                     Some(Next { phase, burns: Some(burns), hold: facts.excused_out })
                 }
             }
         }
-        (Phase::Pending, By::BackoffOver | By::Close { .. })
-        | (Phase::Retrying { .. }, By::Grant { .. } | By::Close { .. })
-        | (Phase::Leased { .. }, By::Grant { .. } | By::Cancel | By::Skip | By::BackoffOver)
+        (Phase::Pending, Trigger::BackoffOver | Trigger::Close { .. })
+        | (Phase::Retrying { .. }, Trigger::Grant { .. } | Trigger::Close { .. })
+        | (Phase::Leased { .. }, Trigger::Grant { .. } | Trigger::Cancel | Trigger::Skip | Trigger::BackoffOver)
         | (Phase::Ended { .. }, _) => None,
     }
 }
@@ -113,9 +113,9 @@ mod tests {
     };
     const AGAIN: Phase = Phase::Retrying { not_before_ms: 7 };
 
-    fn close(verdict: VerdictKind, facts: CloseFacts) -> (Phase, Option<Burn>, bool) {
+    fn close(verdict: VerdictKind, facts: CloseFacts) -> (Phase, Option<AttemptCounter>, bool) {
         let leased = Phase::Leased { token: Token(1) };
-        let next = next(&leased, By::Close { verdict, facts }).expect("a lease may always close");
+        let next = next(&leased, Trigger::Close { verdict, facts }).expect("a lease may always close");
         (next.phase, next.burns, next.hold)
     }
 
@@ -126,8 +126,8 @@ mod tests {
     #[test]
     fn nothing_happens_to_a_task_that_has_ended() {
         let ended = end(TaskOutcome::Failed);
-        let close = By::Close { verdict: VerdictKind::Succeeded, facts: FACTS };
-        for by in [By::Grant { token: Token(2) }, By::Cancel, By::Skip, By::BackoffOver, close] {
+        let close = Trigger::Close { verdict: VerdictKind::Succeeded, facts: FACTS };
+        for by in [Trigger::Grant { token: Token(2) }, Trigger::Cancel, Trigger::Skip, Trigger::BackoffOver, close] {
             assert_eq!(next(&ended, by), None);
         }
     }
@@ -137,13 +137,13 @@ mod tests {
         use VerdictKind::*;
         assert_eq!(close(Succeeded, FACTS), (end(TaskOutcome::Succeeded), None, false));
         assert_eq!(close(Cancelled, FACTS), (end(TaskOutcome::Cancelled), None, false));
-        assert_eq!(close(TimedOut, FACTS), (end(TaskOutcome::TimedOut), Some(Burn::Timeout), false));
-        assert_eq!(close(Failed, FACTS), (AGAIN, Some(Burn::Retry), false));
-        assert_eq!(close(LaunchJob, FACTS), (AGAIN, Some(Burn::Retry), false));
-        assert_eq!(close(LaunchNode, FACTS), (AGAIN, Some(Burn::Launch), false));
-        assert_eq!(close(GpuFault, FACTS), (AGAIN, Some(Burn::GpuFault), false));
-        assert_eq!(close(Lost, FACTS), (AGAIN, Some(Burn::Lost), false));
-        assert_eq!(close(Preempted, FACTS), (Phase::Pending, Some(Burn::Preempted), false));
+        assert_eq!(close(TimedOut, FACTS), (end(TaskOutcome::TimedOut), Some(AttemptCounter::Timeout), false));
+        assert_eq!(close(Failed, FACTS), (AGAIN, Some(AttemptCounter::Retry), false));
+        assert_eq!(close(LaunchJob, FACTS), (AGAIN, Some(AttemptCounter::Retry), false));
+        assert_eq!(close(LaunchNode, FACTS), (AGAIN, Some(AttemptCounter::Launch), false));
+        assert_eq!(close(GpuFault, FACTS), (AGAIN, Some(AttemptCounter::GpuFault), false));
+        assert_eq!(close(Lost, FACTS), (AGAIN, Some(AttemptCounter::Lost), false));
+        assert_eq!(close(Preempted, FACTS), (Phase::Pending, Some(AttemptCounter::Preempted), false));
     }
 
     #[test]
@@ -161,9 +161,9 @@ mod tests {
     #[test]
     fn used_up_excuses_hold_the_job_and_failures_do_not() {
         let out = CloseFacts { excused_out: true, ..FACTS };
-        assert_eq!(close(VerdictKind::Lost, out), (Phase::Pending, Some(Burn::Lost), true));
-        assert_eq!(close(VerdictKind::Failed, out), (AGAIN, Some(Burn::Retry), false));
+        assert_eq!(close(VerdictKind::Lost, out), (Phase::Pending, Some(AttemptCounter::Lost), true));
+        assert_eq!(close(VerdictKind::Failed, out), (AGAIN, Some(AttemptCounter::Retry), false));
         let elsewhere = CloseFacts { refused: true, ..out };
-        assert_eq!(close(VerdictKind::LaunchNode, elsewhere), (Phase::Pending, Some(Burn::Refused), false));
+        assert_eq!(close(VerdictKind::LaunchNode, elsewhere), (Phase::Pending, Some(AttemptCounter::Refused), false));
     }
 }

@@ -11,7 +11,7 @@
 //! does not give up its place. There are no turns under `fifo`.
 
 use crate::id::*;
-pub use crate::record::Had;
+pub use crate::record::TimeSliceUsage;
 use crate::record::*;
 use crate::settings::OrderBy;
 use crate::state::State;
@@ -105,7 +105,7 @@ impl State {
     }
 }
 
-impl Had {
+impl TimeSliceUsage {
     /// Adds an attempt that ended.
     pub(crate) fn add(&mut self, run_ms: u64, gpus: u32, turn_gpu_ms: u64) {
         self.run_ms = self.run_ms.saturating_add(run_ms);

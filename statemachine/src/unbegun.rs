@@ -7,10 +7,10 @@
 use std::borrow::Cow;
 
 use crate::record::*;
-use crate::spans::{Span, between, common, count, has, joined, merged, past, without};
+use crate::spans::{TaskNumberRange, between, common, count, has, joined, merged, past, without};
 
 /// Ranges of held and of released tasks that an array keeps, together.
-pub(crate) const HELD_RANGES: usize = 128;
+pub(crate) const MAX_HELD_RANGES: usize = 128;
 
 impl Progress {
     /// Tasks that may still start, held ones too.
@@ -44,7 +44,7 @@ impl Progress {
     }
 
     /// The tasks that have not become jobs, without those that were cancelled one by one.
-    pub fn unbegun(&self, array: &Array) -> Vec<Span> {
+    pub fn unbegun(&self, array: &Array) -> Vec<TaskNumberRange> {
         let ahead = without(&between(&[(0, u32::MAX)], self.begun, array.tasks()), &self.cancelled);
         merged([ahead.as_slice(), &self.held, &self.released].concat())
     }
@@ -63,7 +63,7 @@ impl Progress {
     }
 
     /// What `begun` steps over.
-    fn gaps(&self) -> Cow<'_, [Span]> {
+    fn gaps(&self) -> Cow<'_, [TaskNumberRange]> {
         match self.held.is_empty() {
             true => Cow::Borrowed(&self.cancelled),
             false => Cow::Owned(joined(&self.cancelled, &self.held)),
@@ -123,7 +123,7 @@ impl Progress {
     /// Keeps the next task, and the next one that waits for its peers, from being one that may not start.
     pub(crate) fn pass_gaps(&mut self) {
         self.begun = past(&self.gaps(), self.begun);
-        self.paced = self.paced.map(|paced| Paced { freed: self.waiting_from(paced.freed), ..paced });
+        self.paced = self.paced.map(|paced| DependencyProgress { freed: self.waiting_from(paced.freed), ..paced });
     }
 
     fn look_at_peers(&mut self) {
@@ -133,7 +133,7 @@ impl Progress {
     }
 
     /// These tasks, which have not begun, never will.
-    pub(crate) fn cancel(&mut self, tasks: &[Span]) {
+    pub(crate) fn cancel(&mut self, tasks: &[TaskNumberRange]) {
         self.count(TaskOutcome::Cancelled, count(tasks));
         self.cancelled = joined(&self.cancelled, tasks);
         (self.held, self.released) = (without(&self.held, tasks), without(&self.released, tasks));
@@ -142,14 +142,14 @@ impl Progress {
     }
 
     /// Holds these tasks, which have not begun.
-    pub(crate) fn hold(&mut self, tasks: &[Span]) {
+    pub(crate) fn hold(&mut self, tasks: &[TaskNumberRange]) {
         (self.held, self.released) = (joined(&self.held, tasks), without(&self.released, tasks));
         self.pass_gaps();
         self.look_at_peers();
     }
 
     /// Those of these tasks that are held may start.
-    pub(crate) fn release(&mut self, tasks: &[Span]) {
+    pub(crate) fn release(&mut self, tasks: &[TaskNumberRange]) {
         let tasks = common(&self.held, tasks);
         let Some((first, _)) = tasks.first() else { return };
         self.held = without(&self.held, &tasks);
@@ -171,7 +171,7 @@ impl Progress {
         if lists.iter().any(|spans| merged(spans.to_vec()) != **spans) {
             return Some("ranges that touch each other");
         }
-        if self.cancelled.len() > crate::array::RANGES || self.held_ranges() > HELD_RANGES {
+        if self.cancelled.len() > crate::array::MAX_RANGES || self.held_ranges() > MAX_HELD_RANGES {
             return Some("too many ranges");
         }
         let all = joined(&self.gaps(), &self.released);

@@ -7,18 +7,18 @@ use serde::{Deserialize, Serialize};
 use crate::ctx::Ctx;
 use crate::event::{Change, Event};
 use crate::id::{Revision, SessionId};
-use crate::keyspace::{Kv, Span};
+use crate::keyspace::{Kv, KeyRange};
 use crate::record::{UserKey, Versioned};
 use crate::state::{Index, State};
 
 /// The folder of these keys.
-pub const USERS: &str = "/user/";
+pub const USER_PREFIX: &str = "/user/";
 /// Most keys. One command may end them all, and watchers get that in one message.
-pub(crate) const KEYS: usize = 20_000;
+pub(crate) const MAX_KEYS: usize = 20_000;
 /// Most bytes of all keys and their values.
-pub(crate) const BYTES: u64 = 128 << 20;
+pub(crate) const MAX_TOTAL_BYTES: u64 = 128 << 20;
 /// Most bytes of earlier and present values in the events for watches.
-pub(crate) const TOLD_BYTES: u64 = 128 << 20;
+pub(crate) const MAX_WATCH_HISTORY_BYTES: u64 = 128 << 20;
 
 /// What a client does with these keys, all at once: `then` if all comparisons hold, and else `otherwise`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub struct Txn {
 /// and without a value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
-    pub span: Span,
+    pub span: KeyRange,
     pub is: Relation,
     pub to: Operand,
 }
@@ -56,14 +56,14 @@ pub enum Operand {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeyOp {
-    Get(Span),
+    Get(KeyRange),
     /// What is absent stays as it is.
     Put {
         key: String,
         value: Option<Bytes>,
         session: Option<SessionId>,
     },
-    Delete(Span),
+    Delete(KeyRange),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +112,7 @@ impl State {
     /// Clients' own keys in this span, in order.
     pub(crate) fn user_keys_in<'a>(
         &'a self,
-        span: &'a Span,
+        span: &'a KeyRange,
     ) -> impl Iterator<Item = (&'a String, &'a Versioned<UserKey>)> {
         let rows = self.user_keys.range(span.first().to_owned()..);
         rows.skip_while(move |(key, _)| key.as_bytes() < &span.key[..]).take_while(move |(key, _)| span.has(key))
@@ -147,7 +147,7 @@ impl State {
             None => drop(self.user_keys.remove(&key)),
         }
         if before.is_some() || now.is_some() {
-            ctx.tell(Change::UserKey { key, before: before.map(Box::new), now: now.map(Box::new) });
+            ctx.emit(Change::UserKey { key, before: before.map(Box::new), now: now.map(Box::new) });
         }
     }
 }

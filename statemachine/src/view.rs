@@ -30,7 +30,7 @@ pub struct JobView {
 }
 
 /// A partner's machine. No name of this cluster's own has a slash.
-pub fn machine_abroad(cluster: &str, name: &str) -> String {
+pub fn remote_machine_name(cluster: &str, name: &str) -> String {
     format!("{cluster}/{name}")
 }
 
@@ -152,7 +152,7 @@ impl State {
     /// The names of an attempt's machines, by rank.
     pub fn machines_of(&self, row: &AttemptRow) -> Vec<String> {
         match &row.stay {
-            Some(stay) => stay.machines.iter().map(|name| machine_abroad(&stay.cluster, name)).collect(),
+            Some(stay) => stay.machines.iter().map(|name| remote_machine_name(&stay.cluster, name)).collect(),
             None => row.nodes.iter().map(|node| self.node_name(*node).to_owned()).collect(),
         }
     }
@@ -174,7 +174,7 @@ impl State {
                 (lease.parts.iter().map(|part| self.node_name(part.node).to_owned()).collect(), lease.began_ms())
             }
             (None, Some((cluster, live)), _) => {
-                (live.machines.iter().map(|(name, _)| machine_abroad(cluster, name)).collect(), live.started_ms)
+                (live.machines.iter().map(|(name, _)| remote_machine_name(cluster, name)).collect(), live.started_ms)
             }
             (None, None, Some(row)) => (self.machines_of(row), row.started_ms),
             (None, None, None) => (Vec::new(), None),

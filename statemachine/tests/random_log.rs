@@ -13,19 +13,19 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use statemachine::command::*;
 use statemachine::domain::{Level, Topology};
-use statemachine::keyspace::{self, Keyspace, Kv, Span};
+use statemachine::keyspace::{self, Keyspace, Kv, KeyRange};
 use statemachine::machine_keys::ShutOut;
 use statemachine::record::*;
 use statemachine::settings::Settings;
-use statemachine::spec::{After, AfterKind, Terms};
+use statemachine::spec::{After, AfterKind, JobOptions};
 use statemachine::storage::codec;
-use statemachine::user_keys::USERS;
+use statemachine::user_keys::USER_PREFIX;
 use statemachine::*;
 
 use crate::world::*;
 use made::*;
 use op::{Op, ops};
-use told::Told;
+use told::ReplyLog;
 
 fn pick<T: Clone>(from: &[T], nth: u8) -> Option<T> {
     (!from.is_empty()).then(|| from[usize::from(nth) % from.len()].clone())
@@ -68,7 +68,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             submit.spec.terms = some_terms(state, &jobs, *terms);
             if kind % 7 == 3 && state.meta.level >= 2 {
                 let mail = Mail { types: MailType::ALL.into(), to: String::new() };
-                submit.body.attached = Some(Box::new(Attached { mail, ..Attached::default() }));
+                submit.body.attached = Some(Box::new(Attachments { mail, ..Attachments::default() }));
             }
             if kind % 16 == 9 && submit.spec.shape.gpus_per_rank > 0 {
                 // One that no machine ever has, or had.
@@ -77,7 +77,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
             let windows = state.reservations.iter().filter(|(_, window)| !window.is_maintenance());
             let windows: Vec<String> = windows.map(|(_, window)| window.name.clone()).collect();
             if let Some(reservation) = pick(&windows, kind / 8).filter(|_| kind % 2 == 1) {
-                submit.spec.terms = Some(Box::new(Terms { reservation, ..Terms::default() }));
+                submit.spec.terms = Some(Box::new(JobOptions { reservation, ..JobOptions::default() }));
             }
             if kind % 7 == 3 {
                 let array =
@@ -156,7 +156,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                     (0..count).filter_map(|nth| nodes.get((first + nth) % nodes.len().max(1)).copied()).collect();
                 (!on.is_empty()).then(|| world.grown(id, &on, usize::from(*job / 64)))
             });
-            let mut places: Vec<Place> = places.collect();
+            let mut places: Vec<TaskPlacement> = places.collect();
             twist_plan(&mut places, *twist);
             Command::Plan(Plan { base_index: 0, places })
         }
@@ -268,7 +268,7 @@ fn command(world: &World, op: &Op) -> Option<(Option<RequestId>, Command)> {
                 lease.and_then(|lease| job_of(&lease.value.task.job)).is_some_and(|job| state.is_preemptible(job))
             };
             let tokens: Vec<Token> = tokens.iter().filter(preemptible).copied().collect();
-            let shape = &*state.cut_of(&job_of(&job)?.spec);
+            let shape = &*state.smallest_layout(&job_of(&job)?.spec);
             let fits = |node: NodeId, leaving: &[Token]| {
                 let free = state.free_after(node, leaving, TaskKey::only(job)).expect("a known node");
                 fit::room_for(&state.nodes.get(&node).expect("a known node").value, &free, shape).is_ok()
@@ -339,7 +339,7 @@ fn play(ops: &[Op]) -> (World, Vec<List>) {
         let set = SetPriority { name: name.into(), create: true, value, tenants: vec![], preempts, preemptible: true };
         world.run(Command::SetPriority(set));
     }
-    let (mut told, mut cmds, mut lists) = (Told::default(), Vec::new(), Vec::new());
+    let (mut told, mut cmds, mut lists) = (ReplyLog::default(), Vec::new(), Vec::new());
     for op in ops.iter().chain([&Op::Cut]) {
         match op {
             Op::Wait { ms } => world.clock_ms += u64::from(*ms),
@@ -422,10 +422,10 @@ proptest! {
         let (world, lists) = play(&kept);
         let last = list(&world.state);
         for (rev, kvs) in lists {
-            let then = Keyspace::new(&world.state).as_of(rev, &Span::below("/")).expect("nothing was compacted");
+            let then = Keyspace::new(&world.state).as_of(rev, &KeyRange::below("/")).expect("nothing was compacted");
             let then: Vec<Kv> = then.collect();
             prop_assert_eq!(lives(then.iter()), lives(kvs.values()));
-            let own = |kv: &&Kv| kv.key.starts_with(USERS);
+            let own = |kv: &&Kv| kv.key.starts_with(USER_PREFIX);
             prop_assert!(then.iter().filter(own).eq(kvs.values().filter(own)));
             let mut watched: BTreeMap<String, (Bytes, Revision)> =
                 kvs.into_iter().map(|(key, kv)| (key, (kv.value, kv.mod_rev))).collect();
@@ -448,7 +448,7 @@ proptest! {
     #[test]
     fn pages_of_a_range_are_the_range(ops in ops(), size in 1..5usize) {
         let (world, _) = play(&ops);
-        for prefix in ["/", "/jobs/", "/state/1", "/queue/pending/", "/leases/", "/fencing/", "/results/", USERS] {
+        for prefix in ["/", "/jobs/", "/state/1", "/queue/pending/", "/leases/", "/fencing/", "/results/", USER_PREFIX] {
             let (all, _) = keyspace::range(&world.state, prefix, usize::MAX, None);
             let (mut pages, mut after): (Vec<Kv>, Option<String>) = (Vec::new(), None);
             loop {
@@ -528,7 +528,7 @@ fn random_logs_reach_what_matters() {
         forgotten[0] += usize::from(meta.next_gpu_type) - 1 - types;
         forgotten[1] += meta.next_tenant as usize - world.state.tenants.len();
         forgotten[2] += meta.next_node as usize - 1 - machines;
-        acts += world.state.last_act();
+        acts += world.state.last_audit_number();
         checkpoints += world.state.tasks.iter().filter(|(_, task)| task.value.checkpoint.is_some()).count();
         let rows = world.state.tasks.iter().flat_map(|(_, task)| &task.value.attempts);
         sent_away += rows.filter(|row| row.text.starts_with("reservation ")).count();
@@ -541,18 +541,18 @@ fn random_logs_reach_what_matters() {
                     usize::from(matches!((&cmd.body, &outcome), (Command::CancelTasks { .. }, Outcome::Done(_))));
                 if let (Command::Plan(plan), Outcome::Done(Reply::Plan(all))) = (&cmd.body, &outcome) {
                     let granted = plan.places.iter().zip(all).filter(|(_, answer)| answer.is_ok());
-                    let spec = |place: &Place| again.jobs.get(&place.task.job).map(|job| job.value.spec.clone());
-                    let own = |place: &Place| spec(place).is_some_and(|spec| !spec.reservation().is_empty());
-                    let near = |place: &Place| spec(place).is_some_and(|spec| spec.shape.required_level().is_some());
+                    let spec = |place: &TaskPlacement| again.jobs.get(&place.task.job).map(|job| job.value.spec.clone());
+                    let own = |place: &TaskPlacement| spec(place).is_some_and(|spec| !spec.reservation().is_empty());
+                    let near = |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.required_level().is_some());
                     together += granted.clone().filter(|(place, _)| near(place)).count();
-                    let open = |place: &Place| spec(place).is_some_and(|spec| spec.shape.is_open());
-                    let cut = |place: &Place| open(place) && place.parts.len() > 1;
+                    let open = |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.is_open());
+                    let cut = |place: &TaskPlacement| open(place) && place.parts.len() > 1;
                     torn += granted.clone().filter(|(place, _)| cut(place)).count();
-                    let gpus = |place: &Place| place.parts.iter().map(|part| part.gpu_order.len() as u32).sum::<u32>();
+                    let gpus = |place: &TaskPlacement| place.parts.iter().map(|part| part.gpu_order.len() as u32).sum::<u32>();
                     let more =
-                        |place: &Place| open(place) && spec(place).is_some_and(|it| gpus(place) > it.shape.gpus());
+                        |place: &TaskPlacement| open(place) && spec(place).is_some_and(|it| gpus(place) > it.shape.gpus());
                     grown += granted.clone().filter(|(place, _)| more(place)).count();
-                    let chose = |place: &Place| spec(place).is_some_and(|spec| spec.shape.machines.is_some());
+                    let chose = |place: &TaskPlacement| spec(place).is_some_and(|spec| spec.shape.machines.is_some());
                     chosen += granted.clone().filter(|(place, _)| chose(place)).count();
                     inside += granted.filter(|(place, _)| own(place)).count();
                 }

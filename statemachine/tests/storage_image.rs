@@ -20,8 +20,8 @@ fn reopen(dir: &Path) -> (State, StateImage) {
 }
 
 fn write(state: &mut State, image: &StateImage) {
-    let persisted = image.write(state.cut()).expect("a working disk");
-    state.cut_written(&persisted);
+    let persisted = image.write(state.begin_flush()).expect("a working disk");
+    state.finish_flush(&persisted);
     assert_eq!(persisted.applied, state.meta.applied);
 }
 
@@ -37,7 +37,7 @@ fn assert_history(state: &State, image: &StateImage) {
         loop {
             let page = image.history_list(state, found.last().copied(), limit).expect("a good image");
             assert!(page.len() <= limit);
-            found.extend(page.iter().map(|row| HistoryKey::of(row)));
+            found.extend(page.iter().map(|row| HistoryKey::from_row(row)));
             if page.is_empty() {
                 break;
             }
@@ -59,14 +59,14 @@ proptest! {
         for number in 0..entries {
             crate::random_state::entry(&mut state, &mut random);
             if random.below(6) == 0 || number + 1 == entries {
-                let cut = state.cut();
-                prop_assert_eq!(state.uncut(), state.archived.len());
+                let cut = state.begin_flush();
+                prop_assert_eq!(state.unflushed(), state.archived.len());
                 // What comes after the cut is not in it.
                 let at_cut = state.clone();
                 crate::random_state::entry(&mut state, &mut random);
                 let persisted = image.write(cut).unwrap();
                 prop_assert_eq!(persisted.digest, at_cut.digest_from_scratch());
-                state.cut_written(&persisted);
+                state.finish_flush(&persisted);
                 assert_history(&state, &image);
 
                 if random.below(3) == 0 || number + 1 == entries {
@@ -74,7 +74,7 @@ proptest! {
                     let (mut loaded, reopened) = reopen(dir.path());
                     prop_assert_eq!(loaded.digest(), at_cut.digest_from_scratch());
                     prop_assert_eq!(loaded.digest_from_scratch(), at_cut.digest_from_scratch());
-                    prop_assert_eq!(loaded.uncut(), 0);
+                    prop_assert_eq!(loaded.unflushed(), 0);
                     prop_assert_eq!(&loaded.events, &at_cut.events);
                     assert_history(&loaded, &reopened);
                     (state, image) = (loaded, reopened);
@@ -144,11 +144,11 @@ fn archived_jobs_are_readable_before_during_and_after_their_cut() {
     let fresh = storage::open(dir.path(), LogBounds::default()).unwrap();
     let (mut state, image) = (crate::random_state::after(5, 30), fresh.image);
     assert_history(&state, &image);
-    let cut = state.cut();
+    let cut = state.begin_flush();
     assert_history(&state, &image);
     let persisted = image.write(cut).unwrap();
     assert_history(&state, &image);
-    state.cut_written(&persisted);
+    state.finish_flush(&persisted);
     assert!(state.archived.is_empty());
     assert_history(&state, &image);
     assert!(image.history(&state, JobId(1 << 40)).unwrap().is_none());
@@ -159,11 +159,11 @@ fn a_cut_taken_before_the_last_ones_rows_were_forgotten_stores_them_once() {
     let dir = tempfile::tempdir().unwrap();
     let fresh = storage::open(dir.path(), LogBounds::default()).unwrap();
     let (mut state, image) = (crate::random_state::after(5, 30), fresh.image);
-    let first = state.cut();
-    let second = state.cut();
+    let first = state.begin_flush();
+    let second = state.begin_flush();
     image.write(first).unwrap();
     let persisted = image.write(second).unwrap();
-    state.cut_written(&persisted);
+    state.finish_flush(&persisted);
     assert_history(&state, &image);
 }
 
@@ -259,7 +259,7 @@ fn an_image_that_the_machine_can_not_open_is_not_called_damaged() {
     }
     let replica = dir.path().join("replica");
     let open = || storage::open(&replica, LogBounds::default());
-    let written = open().map(|mut recovered| recovered.image.write(recovered.state.cut()));
+    let written = open().map(|mut recovered| recovered.image.write(recovered.state.begin_flush()));
     let names = || {
         let mut names: Vec<_> = std::fs::read_dir(&replica).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         names.sort();

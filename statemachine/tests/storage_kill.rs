@@ -29,8 +29,8 @@ fn child_writes_cuts() {
         for _ in 0..1 + state.meta.applied.index % 5 {
             crate::random_state::entry(&mut state, &mut random);
         }
-        let persisted = image.write(state.cut()).expect("a working disk");
-        state.cut_written(&persisted);
+        let persisted = image.write(state.begin_flush()).expect("a working disk");
+        state.finish_flush(&persisted);
         println!("written {}", persisted.applied.index);
         std::io::stdout().flush().expect("the parent listens");
     }

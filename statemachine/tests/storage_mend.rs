@@ -22,8 +22,8 @@ fn replica(dir: &Path) -> (State, StateImage) {
 }
 
 fn cut(state: &mut State, image: &StateImage) {
-    let persisted = image.write(state.cut()).expect("a working disk");
-    state.cut_written(&persisted);
+    let persisted = image.write(state.begin_flush()).expect("a working disk");
+    state.finish_flush(&persisted);
 }
 
 /// Every job of history, by its id and in the list.
@@ -91,7 +91,7 @@ fn damaged_rows_are_named_and_come_back_from_a_kept_snapshot() {
             let missing = image.missing_history(&state, *bucket).expect("survives damage");
             let copies = storage::copies_in_snapshots(dir.path(), *bucket, &missing).expect("a snapshot");
             assert_eq!(copies.len(), missing.len());
-            image.mend_history(&state, *bucket, &copies).expect("all copies are there");
+            image.repair_history(&state, *bucket, &copies).expect("all copies are there");
         }
         assert_whole(&state, &image);
         // What was mended lasts.
@@ -117,11 +117,11 @@ fn rows_of_another_replica_mend_and_wrong_ones_change_nothing() {
     let before = wrong.values().next().expect("a row").clone();
     wrong.insert(victim.job, before.iter().rev().copied().collect());
     for copies in [Copies::new(), short, wrong] {
-        let error = image.mend_history(&state, victim.bucket, &copies).expect_err("not the bucket's rows");
+        let error = image.repair_history(&state, victim.bucket, &copies).expect_err("not the bucket's rows");
         assert_eq!(error.damaged_bucket(), Some(victim.bucket), "{error}");
         assert!(image.history(&state, victim.job).is_err(), "nothing changed");
     }
-    image.mend_history(&state, victim.bucket, &good).expect("the bucket's rows");
+    image.repair_history(&state, victim.bucket, &good).expect("the bucket's rows");
     assert!(image.history(&state, victim.job).expect("readable").is_some());
 
     // Later cuts add to a mended bucket as to any other.

@@ -18,8 +18,8 @@ fn log(purged: u64, last: u64) -> LogBounds {
 }
 
 fn cut(state: &mut State, image: &StateImage) {
-    let persisted = image.write(state.cut()).expect("a working disk");
-    state.cut_written(&persisted);
+    let persisted = image.write(state.begin_flush()).expect("a working disk");
+    state.finish_flush(&persisted);
 }
 
 /// Snapshots at entries 20 and 30, the image at 40.

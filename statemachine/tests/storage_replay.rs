@@ -80,14 +80,14 @@ fn start(dir: &Path, purged: u64, last: u64) -> (State, StateImage, Source) {
 }
 
 fn cut(state: &mut State, image: &StateImage) {
-    let persisted = image.write(state.cut()).expect("a working disk");
-    state.cut_written(&persisted);
+    let persisted = image.write(state.begin_flush()).expect("a working disk");
+    state.finish_flush(&persisted);
 }
 
 /// All history that a replica shows.
 fn history(state: &State, image: &StateImage) -> Vec<(HistoryKey, u128)> {
     let rows = image.history_list(state, None, usize::MAX).expect("a good image");
-    rows.iter().map(|row| (HistoryKey::of(row), storage::weigh(row).0)).collect()
+    rows.iter().map(|row| (HistoryKey::from_row(row), storage::hash_and_size(row).0)).collect()
 }
 
 #[test]

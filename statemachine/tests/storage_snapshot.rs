@@ -22,8 +22,8 @@ fn replica(dir: &Path, seed: u64, entries: u64) -> (State, StateImage) {
 }
 
 fn cut(state: &mut State, image: &StateImage) {
-    let persisted = image.write(state.cut()).expect("a working disk");
-    state.cut_written(&persisted);
+    let persisted = image.write(state.begin_flush()).expect("a working disk");
+    state.finish_flush(&persisted);
 }
 
 fn snap(dir: &Path, state: &State, image: &StateImage) -> Snapshot {
@@ -40,7 +40,7 @@ fn assert_alone_gives(snapshot: &Snapshot, state: &State) {
     assert_eq!(loaded.events, state.events);
     let keys = history_keys(state);
     let listed = image.history_list(&loaded, None, usize::MAX).expect("a good image");
-    assert_eq!(listed.iter().map(|row| storage::HistoryKey::of(row)).collect::<Vec<_>>(), keys);
+    assert_eq!(listed.iter().map(|row| storage::HistoryKey::from_row(row)).collect::<Vec<_>>(), keys);
     for key in keys {
         assert_eq!(image.history(&loaded, key.job).unwrap().expect("a row").bucket, key.bucket);
     }
@@ -288,6 +288,6 @@ fn a_snapshot_that_may_not_be_read_is_not_called_damaged() {
         };
         scope.spawn(look).join().unwrap()
     });
-    assert!(looked.is_err_and(|error| error.is_of_the_system()));
+    assert!(looked.is_err_and(|error| error.is_system_error()));
     assert_eq!(snapshot::list(&snapshots).unwrap(), [snapshot.id]);
 }

@@ -14,7 +14,7 @@ use std::time::Instant;
 use scheduling::BandwidthTable;
 use scheduling::plan::{Cache, Limits, plan};
 use site::{Site, hgx, on_nodes};
-use statemachine::command::{Place, Preempt, SetPriority};
+use statemachine::command::{TaskPlacement, Preempt, SetPriority};
 use statemachine::domain::{Level, Topology};
 use statemachine::spec::Shape;
 use statemachine::{Command, JobId, Outcome, Token};
@@ -230,7 +230,7 @@ impl Play {
         }
     }
 
-    fn start(&mut self, token: Token, place: &Place) {
+    fn start(&mut self, token: Token, place: &TaskPlacement) {
         let job = place.task.job;
         let ask = &self.asks[self.jobs.binary_search(&job).expect("a job of the trace")];
         self.site.started(token);
@@ -256,7 +256,7 @@ impl Play {
 
 impl Figures {
     /// How long its collectives take, in percent of the shortest time.
-    fn count_gang(&mut self, ask: &Ask, place: &Place) -> u64 {
+    fn count_gang(&mut self, ask: &Ask, place: &TaskPlacement) -> u64 {
         let crossed = |size: usize| {
             let domains = place.parts.iter().map(|part| (part.node.0 as usize - 1) / size);
             domains.collect::<BTreeSet<_>>().len() > 1

@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
 use scheduling::line::Rank;
-use statemachine::runs::{Runs, unknown_ms};
+use statemachine::runs::{RuntimeHistory, default_estimate_ms};
 use statemachine::settings::Planning;
 
 use crate::course::{Course, Journey, Spell};
@@ -44,7 +44,7 @@ struct Run<'a> {
 #[derive(Default)]
 struct Learned {
     /// The run times of each user, as a cluster keeps them in its state.
-    runs: BTreeMap<u32, Runs>,
+    runs: BTreeMap<u32, RuntimeHistory>,
     /// The waiting jobs, each with its likely run time in ms.
     waiting: Vec<(usize, u64)>,
 }
@@ -90,7 +90,7 @@ fn stated_ms(job: &TraceJob) -> u64 {
 impl Learned {
     fn guess_ms(&self, job: &TraceJob) -> u64 {
         let limit_ms = stated_ms(job);
-        self.runs.get(&job.tenant).map_or_else(|| unknown_ms(limit_ms), |runs| runs.guess_ms(limit_ms))
+        self.runs.get(&job.tenant).map_or_else(|| default_estimate_ms(limit_ms), |runs| runs.guess_ms(limit_ms))
     }
 }
 

@@ -7,8 +7,8 @@ use std::str::FromStr;
 use crate::Ca;
 use crate::invitation::{HALF, halves};
 
-const MARK: &str = "ares-t-";
-pub(crate) const MARK_OF_PASS: &str = "ares-p-";
+const TOKEN_PREFIX: &str = "ares-t-";
+pub(crate) const PASS_PREFIX: &str = "ares-p-";
 
 #[derive(Clone, PartialEq, Eq)]
 pub struct AccessToken {
@@ -19,12 +19,12 @@ pub struct AccessToken {
 }
 
 impl AccessToken {
-    /// `secret`: as [`crate::draw_secret`] returns it.
+    /// `secret`: as [`crate::generate_secret`] returns it.
     pub fn new(ca: Ca, secret: String) -> Self {
         Self { ca, secret, is_pass: false }
     }
 
-    pub(crate) fn of_pass(ca: Ca, body: String) -> Self {
+    pub(crate) fn from_pass(ca: Ca, body: String) -> Self {
         Self { ca, secret: body, is_pass: true }
     }
 
@@ -40,7 +40,7 @@ impl AccessToken {
 
     /// The whole token: for the wire, and for its owner.
     pub fn expose(&self) -> String {
-        let mark = if self.is_pass { MARK_OF_PASS } else { MARK };
+        let mark = if self.is_pass { PASS_PREFIX } else { TOKEN_PREFIX };
         format!("{mark}{}{}", self.ca, self.secret)
     }
 }
@@ -57,11 +57,11 @@ impl FromStr for AccessToken {
     /// The error does not repeat the text, which may be a secret.
     fn from_str(text: &str) -> Result<Self, String> {
         let (text, wrong) = (text.trim(), || "this is no access token: it begins with ares-t-".to_owned());
-        if let Some(pass) = text.strip_prefix(MARK_OF_PASS) {
+        if let Some(pass) = text.strip_prefix(PASS_PREFIX) {
             let (ca, body) = pass.split_at_checked(HALF).ok_or_else(wrong)?;
-            return Ok(Self::of_pass(ca.parse::<Ca>().map_err(|_| wrong())?, body.to_owned()));
+            return Ok(Self::from_pass(ca.parse::<Ca>().map_err(|_| wrong())?, body.to_owned()));
         }
-        let (ca, secret) = text.strip_prefix(MARK).and_then(halves).ok_or_else(wrong)?;
+        let (ca, secret) = text.strip_prefix(TOKEN_PREFIX).and_then(halves).ok_or_else(wrong)?;
         Ok(Self::new(ca, secret.to_owned()))
     }
 }

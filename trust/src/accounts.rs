@@ -8,12 +8,12 @@ use nix::unistd::{Uid, User};
 use tokio::net::TcpStream;
 
 use crate::sock_diag::{self, Socket};
-use crate::{Account, is_near};
+use crate::{Account, is_same_host};
 
 /// All TCP sockets, for where [`sock_diag`] gives no answer.
-const LISTS: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+const PROC_TCP_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
 /// Where a machine says from which uid on accounts are people's.
-const DEFINITIONS: &str = "/etc/login.defs";
+const LOGIN_DEFS: &str = "/etc/login.defs";
 /// The uid of `nobody`, which stands for accounts that are unknown here.
 pub const NOBODY: u32 = 65_534;
 
@@ -29,7 +29,7 @@ pub enum Owner {
 
 /// Looks up the owner of a new connection, from which nothing was read yet.
 pub async fn owner_of(stream: &TcpStream) -> Owner {
-    let (theirs, ours) = match (is_near(stream), stream.peer_addr(), stream.local_addr()) {
+    let (theirs, ours) = match (is_same_host(stream), stream.peer_addr(), stream.local_addr()) {
         (Ok(true), Ok(theirs), Ok(ours)) => (plain(theirs), plain(ours)),
         (Ok(false), ..) => return Owner::Unknown,
         _ => return Owner::Closed,
@@ -38,7 +38,7 @@ pub async fn owner_of(stream: &TcpStream) -> Owner {
         Some(Socket::Of(uid)) => Owner::Uid(uid),
         Some(Socket::Unowned) => Owner::Closed,
         None => {
-            let scan = move || LISTS.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
+            let scan = move || PROC_TCP_TABLES.iter().find_map(|list| owner(&fs::read_to_string(list).ok()?, theirs, ours));
             tokio::task::spawn_blocking(scan).await.ok().flatten().map_or(Owner::Unknown, Owner::Uid)
         }
     };
@@ -50,21 +50,21 @@ impl Owner {
     /// `None` also for a uid without a name.
     pub async fn account(self) -> Option<Account> {
         let Self::Uid(uid) = self else { return None };
-        tokio::task::spawn_blocking(move || named(uid)).await.ok()?
+        tokio::task::spawn_blocking(move || account_by_uid(uid)).await.ok()?
     }
 }
 
 /// The account with this uid; `None`: this machine knows none. A directory of accounts on another machine may take long.
-pub fn named(uid: u32) -> Option<Account> {
+pub fn account_by_uid(uid: u32) -> Option<Account> {
     let user = User::from_uid(Uid::from_raw(uid)).ok()??;
-    let is_system = uid != 0 && uid < least_uid() || uid == NOBODY;
+    let is_system = uid != 0 && uid < min_user_uid() || uid == NOBODY;
     Some(Account { name: user.name.into(), is_system })
 }
 
 /// The lowest uid of a person's account on this machine.
-pub fn least_uid() -> u32 {
+pub fn min_user_uid() -> u32 {
     static LEAST: OnceLock<u32> = OnceLock::new();
-    *LEAST.get_or_init(|| least_in(&fs::read_to_string(DEFINITIONS).unwrap_or_default()))
+    *LEAST.get_or_init(|| least_in(&fs::read_to_string(LOGIN_DEFS).unwrap_or_default()))
 }
 
 fn least_in(definitions: &str) -> u32 {
@@ -74,7 +74,7 @@ fn least_in(definitions: &str) -> u32 {
 }
 
 /// The account of this process, if it has a name.
-pub fn own() -> Option<String> {
+pub fn current_account() -> Option<String> {
     Some(User::from_uid(Uid::effective()).ok()??.name)
 }
 
@@ -117,7 +117,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_from_this_machine_has_the_account_of_its_process() {
-        let own = own().expect("an account with a name");
+        let own = current_account().expect("an account with a name");
         for at in ["127.0.0.1:0", "[::]:0"] {
             let Ok(listener) = TcpListener::bind(at).await else { continue };
             let port = listener.local_addr().expect("bound").port();

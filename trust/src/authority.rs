@@ -13,9 +13,9 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use crate::{Ca, Certificate, Role, TlsError, hash, name_of_replica, verify};
 
 /// The dates of all certificates, for other programs: ours don't look at them.
-const YEARS: (i32, i32) = (1975, 4096);
+const VALIDITY_YEARS: (i32, i32) = (1975, 4096);
 /// Length of a P-256 public key, uncompressed.
-pub(crate) const PUBLIC_KEY: usize = 65;
+pub(crate) const PUBLIC_KEY_BYTES: usize = 65;
 
 /// A private key. It is never printed.
 pub struct Key(KeyPair);
@@ -53,13 +53,13 @@ impl fmt::Debug for Key {
 
 /// By what a cluster knows the machine with this public key; `None`: it is no P-256 key.
 pub fn key_of_machine(public: &[u8]) -> Option<[u8; 32]> {
-    (public.len() == PUBLIC_KEY).then(|| hash(&Public(public.to_vec()).subject_public_key_info()))
+    (public.len() == PUBLIC_KEY_BYTES).then(|| hash(&RequestedKey(public.to_vec()).subject_public_key_info()))
 }
 
 /// The public key of a machine that asks for a certificate.
-struct Public(Vec<u8>);
+struct RequestedKey(Vec<u8>);
 
-impl PublicKeyData for Public {
+impl PublicKeyData for RequestedKey {
     fn der_bytes(&self) -> &[u8] {
         &self.0
     }
@@ -81,21 +81,21 @@ pub struct Authority {
 }
 
 impl Authority {
-    pub fn found() -> Result<Self, TlsError> {
-        Self::of(Key::generate()?)
+    pub fn generate() -> Result<Self, TlsError> {
+        Self::from_key(Key::generate()?)
     }
 
-    pub fn of(key: Key) -> Result<Self, TlsError> {
-        let own = of_ca()?.self_signed(&key.0).map_err(TlsError::other)?.der().to_vec();
+    pub fn from_key(key: Key) -> Result<Self, TlsError> {
+        let own = ca_params()?.self_signed(&key.0).map_err(TlsError::other)?.der().to_vec();
         Ok(Self { ca: verify::ca_of(&own)?, key, former: None, behind: vec![own] })
     }
 
     /// The same CA in place of another one, whose certificates still count. Programs that know only the former CA accept
     /// the certificates of this one, too.
     pub fn after(mut self, former: &Authority) -> Result<Self, TlsError> {
-        let theirs = of_ca()?;
+        let theirs = ca_params()?;
         let issuer = Issuer::from_params(&theirs, &former.key.0);
-        let word = of_ca()?.signed_by(&Public(self.key.public()), &issuer).map_err(TlsError::other)?;
+        let word = ca_params()?.signed_by(&RequestedKey(self.key.public()), &issuer).map_err(TlsError::other)?;
         self.behind.push(word.der().to_vec());
         self.behind.extend_from_slice(&former.behind);
         self.former = Some(former.ca);
@@ -122,7 +122,7 @@ impl Authority {
 
     /// A certificate for a machine's public key, and the CA's own behind it, in DER.
     pub fn certify(&self, public: &[u8], role: Role) -> Result<Vec<Vec<u8>>, TlsError> {
-        self.certify_between(public, role, YEARS)
+        self.certify_between(public, role, VALIDITY_YEARS)
     }
 
     pub(crate) fn certify_between(
@@ -135,7 +135,7 @@ impl Authority {
     }
 
     fn sign(&self, public: &[u8], role: Role, names: Vec<String>, years: (i32, i32)) -> Result<Vec<Vec<u8>>, TlsError> {
-        if public.len() != PUBLIC_KEY {
+        if public.len() != PUBLIC_KEY_BYTES {
             return Err(TlsError::Key);
         }
         let mut own = dated(names, role.name(), years)?;
@@ -143,9 +143,9 @@ impl Authority {
         own.use_authority_key_identifier_extension = true;
         own.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-        let authority = of_ca()?;
+        let authority = ca_params()?;
         let issuer = Issuer::from_params(&authority, &self.key.0);
-        let own = own.signed_by(&Public(public.to_vec()), &issuer).map_err(TlsError::other)?;
+        let own = own.signed_by(&RequestedKey(public.to_vec()), &issuer).map_err(TlsError::other)?;
         Ok(std::iter::once(own.der().to_vec()).chain(self.behind.iter().cloned()).collect())
     }
 
@@ -163,14 +163,14 @@ impl Authority {
         let own = [Role::Replica.name().to_owned(), name_of_replica(id)];
         // No certificate can name the others.
         let hosts = hosts.iter().filter(|host| host.is_ascii()).map(|host| (*host).to_owned());
-        let chain = self.sign(&key.public(), Role::Replica, own.into_iter().chain(hosts).collect(), YEARS)?;
+        let chain = self.sign(&key.public(), Role::Replica, own.into_iter().chain(hosts).collect(), VALIDITY_YEARS)?;
         Ok(Certificate { chain, key })
     }
 }
 
 /// What the CA's certificate says. Its key may sign it anew at any time.
-fn of_ca() -> Result<CertificateParams, TlsError> {
-    let mut params = dated(Vec::new(), "ares", YEARS)?;
+fn ca_params() -> Result<CertificateParams, TlsError> {
+    let mut params = dated(Vec::new(), "ares", VALIDITY_YEARS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     Ok(params)

@@ -19,20 +19,20 @@ pub struct Invitation {
 pub(crate) const HALF: usize = 32;
 
 /// Draws a secret of 128 bits.
-pub fn draw_secret() -> Result<String, TlsError> {
+pub fn generate_secret() -> Result<String, TlsError> {
     let mut secret = [0; HALF / 2];
     SystemRandom::new().fill(&mut secret).map_err(|_| TlsError::Other("no random numbers".to_owned()))?;
     Ok(hex(&secret))
 }
 
 impl Invitation {
-    /// `secret`: as [`draw_secret`] returns it.
+    /// `secret`: as [`generate_secret`] returns it.
     pub fn new(ca: Ca, role: impl Into<Option<Role>>, secret: String) -> Self {
         Self { ca, role: role.into(), secret }
     }
 
     /// By what the cluster knows an invitation with this role and secret. No machine can use one for another role.
-    pub fn known_by(role: Option<Role>, secret: &str) -> [u8; 32] {
+    pub fn lookup_hash(role: Option<Role>, secret: &str) -> [u8; 32] {
         match role {
             // The cluster itself keeps these two apart.
             Some(Role::Replica | Role::Agent) => hash(secret.as_bytes()),

@@ -26,11 +26,11 @@ use std::str::FromStr;
 pub use access::AccessToken;
 pub use allowed::AllowedAccounts;
 pub use authority::{Authority, Key, key_of_machine};
-pub use invitation::{Invitation, draw_secret};
-pub use pass::{ACCOUNT_MS, Holder, Pass};
+pub use invitation::{Invitation, generate_secret};
+pub use pass::{ACCOUNT_PASS_TTL_MS, Holder, Pass};
 pub use site::SiteCertificate;
-pub use stream::{Accepted, Account, Met, Via, is_near};
-pub use tls::{Certificate, Connection, PLAINTEXT, Tls, TlsError, is_lasting};
+pub use stream::{Accepted, Account, PeerInfo, Via, is_same_host};
+pub use tls::{Certificate, Connection, PLAINTEXT, Tls, TlsError, is_permanent_error};
 pub use verify::{is_signed, signer};
 
 /// What a certificate admits its machine as.
@@ -60,7 +60,7 @@ pub struct Ca([u8; 16]);
 
 impl Ca {
     /// `key`: the value of a certificate's SubjectPublicKeyInfo.
-    fn of(key: &[u8]) -> Self {
+    fn from_public_key(key: &[u8]) -> Self {
         let mut half = [0; 16];
         half.copy_from_slice(&hash(key)[..16]);
         Self(half)

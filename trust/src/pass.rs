@@ -7,8 +7,8 @@ use std::sync::{Mutex, PoisonError};
 
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 
-use crate::access::MARK_OF_PASS;
-use crate::authority::PUBLIC_KEY;
+use crate::access::PASS_PREFIX;
+use crate::authority::PUBLIC_KEY_BYTES;
 use crate::{AccessToken, Ca, Key, TlsError, from_hex, hash, hex, key_of_machine};
 
 /// The user for which a pass stands.
@@ -29,11 +29,11 @@ pub struct Pass {
 }
 
 /// How long an account's pass holds, in ms. A command that runs for longer gets another one.
-pub const ACCOUNT_MS: i64 = 10 * 60_000;
+pub const ACCOUNT_PASS_TTL_MS: i64 = 10 * 60_000;
 
 /// Passes whose signature was found right, by their hash: a program shows the same one with each call.
-static CHECKED: Mutex<BTreeSet<[u8; 32]>> = Mutex::new(BTreeSet::new());
-const REMEMBERED: usize = 10_000;
+static VERIFIED_PASSES: Mutex<BTreeSet<[u8; 32]>> = Mutex::new(BTreeSet::new());
+const MAX_VERIFIED_PASSES: usize = 10_000;
 
 impl Pass {
     /// `ca`: of the cluster to which alone the pass may be shown.
@@ -43,12 +43,12 @@ impl Pass {
         let length = [u8::try_from(signature.len()).map_err(TlsError::other)?];
         let public = key.public();
         let body = [public.as_slice(), length.as_slice(), signature.as_slice(), terms.as_bytes()].concat();
-        Ok(AccessToken::of_pass(ca, hex(&body)))
+        Ok(AccessToken::from_pass(ca, hex(&body)))
     }
 
     /// The pass in the text of a token, or why it is none; `None`: the token is of another kind.
     pub fn read(text: &str) -> Option<Result<Self, &'static str>> {
-        if !text.starts_with(MARK_OF_PASS) {
+        if !text.starts_with(PASS_PREFIX) {
             return None;
         }
         let token: AccessToken = text.parse().ok()?;
@@ -59,17 +59,17 @@ impl Pass {
 fn check(token: &AccessToken) -> Result<Pass, &'static str> {
     const DAMAGED: &str = "the pass is damaged";
     let body = from_hex(token.secret()).ok_or(DAMAGED)?;
-    let (public, rest) = body.split_at_checked(PUBLIC_KEY).ok_or(DAMAGED)?;
+    let (public, rest) = body.split_at_checked(PUBLIC_KEY_BYTES).ok_or(DAMAGED)?;
     let (length, rest) = rest.split_first().ok_or(DAMAGED)?;
     let (signature, terms) = rest.split_at_checked(usize::from(*length)).ok_or(DAMAGED)?;
     let terms = std::str::from_utf8(terms).map_err(|_| DAMAGED)?;
     let (key, holder) = key_of_machine(public).zip(Holder::read(terms)).ok_or(DAMAGED)?;
     let whole = hash(token.expose().as_bytes());
-    if !CHECKED.lock().unwrap_or_else(PoisonError::into_inner).contains(&whole) {
+    if !VERIFIED_PASSES.lock().unwrap_or_else(PoisonError::into_inner).contains(&whole) {
         let signed = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public);
         signed.verify(&message(token.ca, terms), signature).map_err(|_| "the pass is forged")?;
-        let mut checked = CHECKED.lock().unwrap_or_else(PoisonError::into_inner);
-        if checked.len() >= REMEMBERED {
+        let mut checked = VERIFIED_PASSES.lock().unwrap_or_else(PoisonError::into_inner);
+        if checked.len() >= MAX_VERIFIED_PASSES {
             checked.clear();
         }
         checked.insert(whole);

@@ -39,7 +39,7 @@ pub struct Account {
 
 /// What a server knows about the caller of each request, by the request's extensions.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Met {
+pub struct PeerInfo {
     pub from: Option<SocketAddr>,
     pub via: Via,
     /// By what the cluster knows the machine whose certificate was shown: see [`crate::key_of_replica`].
@@ -49,7 +49,7 @@ pub struct Met {
 }
 
 /// Whether a connection comes from this machine, which reaches its own address from that same address.
-pub fn is_near(stream: &TcpStream) -> io::Result<bool> {
+pub fn is_same_host(stream: &TcpStream) -> io::Result<bool> {
     let (peer, own) = (stream.peer_addr()?.ip().to_canonical(), stream.local_addr()?.ip().to_canonical());
     Ok(peer == own || peer.is_loopback())
 }
@@ -75,7 +75,7 @@ impl Tls {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if first[0] != HANDSHAKE {
-            let via = if is_near(&stream)? { Via::Plain } else { Via::Exposed };
+            let via = if is_same_host(&stream)? { Via::Plain } else { Via::Exposed };
             return Ok(Accepted { stream: Stream::Plain(stream), via, account: None, key: None });
         }
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
@@ -100,14 +100,14 @@ impl Accepted {
 }
 
 impl Connected for Accepted {
-    type ConnectInfo = Met;
+    type ConnectInfo = PeerInfo;
 
-    fn connect_info(&self) -> Met {
+    fn connect_info(&self) -> PeerInfo {
         let tcp = match &self.stream {
             Stream::Plain(stream) => stream,
             Stream::Tls(stream) => stream.get_ref().0,
         };
-        Met { from: tcp.peer_addr().ok(), via: self.via, key: self.key, account: self.account.clone() }
+        PeerInfo { from: tcp.peer_addr().ok(), via: self.via, key: self.key, account: self.account.clone() }
     }
 }
 

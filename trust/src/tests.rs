@@ -11,7 +11,7 @@ use tonic::transport::server::Connected;
 use super::*;
 
 fn machine(authority: &Authority, role: Role) -> Tls {
-    Tls::of_machine(authority.ca(), &authority.issue(role).unwrap()).unwrap()
+    Tls::for_machine(authority.ca(), &authority.issue(role).unwrap()).unwrap()
 }
 
 async fn meet(client: &Tls, server: &Tls, wanted: Role) -> (io::Result<Via>, io::Result<()>) {
@@ -20,7 +20,7 @@ async fn meet(client: &Tls, server: &Tls, wanted: Role) -> (io::Result<Via>, io:
 }
 
 /// One byte from a client to a server. Returns what the server learned, and the client's error if it refused.
-async fn talk(client: &Tls, server: &Tls, wanted: Role) -> (io::Result<Met>, io::Result<()>) {
+async fn talk(client: &Tls, server: &Tls, wanted: Role) -> (io::Result<PeerInfo>, io::Result<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (accepted, _) = listener.accept().await.unwrap();
@@ -43,9 +43,9 @@ async fn talk(client: &Tls, server: &Tls, wanted: Role) -> (io::Result<Met>, io:
 
 #[tokio::test]
 async fn machines_know_each_other_and_a_client_knows_its_cluster() {
-    let authority = Authority::found().unwrap();
+    let authority = Authority::generate().unwrap();
     let (replica, agent) = (machine(&authority, Role::Replica), machine(&authority, Role::Agent));
-    let client = Tls::of_client(authority.ca()).unwrap();
+    let client = Tls::for_client(authority.ca()).unwrap();
     for (from, to, wanted, proved) in [
         (&replica, &replica, Role::Replica, Some(Role::Replica)),
         (&agent, &replica, Role::Replica, Some(Role::Agent)),
@@ -56,18 +56,18 @@ async fn machines_know_each_other_and_a_client_knows_its_cluster() {
         connected.unwrap();
         assert_eq!(via.unwrap(), Via::Tls(proved));
     }
-    let same = Authority::of(Key::from_bytes(&authority.key().to_bytes()).unwrap()).unwrap();
+    let same = Authority::from_key(Key::from_bytes(&authority.key().to_bytes()).unwrap()).unwrap();
     assert_eq!(same.ca(), authority.ca(), "the key alone makes the CA");
     meet(&machine(&same, Role::Agent), &replica, Role::Replica).await.1.unwrap();
 }
 
 #[tokio::test]
 async fn our_programs_agree_on_the_quick_key_exchange_at_once() {
-    let authority = Authority::found().unwrap();
+    let authority = Authority::generate().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(machine(&authority, Role::Replica).server(None).unwrap());
     let (client, stream) =
-        (Tls::of_client(authority.ca()).unwrap(), TcpStream::connect(listener.local_addr().unwrap()).await);
+        (Tls::for_client(authority.ca()).unwrap(), TcpStream::connect(listener.local_addr().unwrap()).await);
     let accepted = async { acceptor.accept(listener.accept().await.unwrap().0).await.unwrap() };
     let (accepted, _connected) = tokio::join!(accepted, client.connect(Role::Replica, stream.unwrap()));
     let (_, agreed) = accepted.get_ref();
@@ -77,15 +77,15 @@ async fn our_programs_agree_on_the_quick_key_exchange_at_once() {
 
 #[tokio::test]
 async fn another_ca_and_another_role_are_refused() {
-    let (authority, other) = (Authority::found().unwrap(), Authority::found().unwrap());
+    let (authority, other) = (Authority::generate().unwrap(), Authority::generate().unwrap());
     let (replica, agent) = (machine(&authority, Role::Replica), machine(&authority, Role::Agent));
-    let client = Tls::of_client(authority.ca()).unwrap();
+    let client = Tls::for_client(authority.ca()).unwrap();
     let refused = meet(&client, &machine(&other, Role::Replica), Role::Replica).await.1.unwrap_err();
     assert!(refused.to_string().contains(&format!("not of cluster CA {}", authority.ca())), "{refused}");
     let refused = meet(&client, &agent, Role::Replica).await.1.unwrap_err();
     assert!(refused.to_string().contains("not a replica's"), "{refused}");
     // A machine of another cluster that has this one's fingerprint.
-    let stranger = Tls::of_machine(authority.ca(), &other.issue(Role::Replica).unwrap()).unwrap();
+    let stranger = Tls::for_machine(authority.ca(), &other.issue(Role::Replica).unwrap()).unwrap();
     assert!(meet(&stranger, &replica, Role::Replica).await.0.is_err());
 }
 
@@ -93,13 +93,13 @@ async fn another_ca_and_another_role_are_refused() {
 async fn a_ca_takes_the_place_of_another_one() {
     let replica = |authority: &Authority| {
         let own = authority.issue(Role::Replica).unwrap();
-        Tls::of_replica(authority, &own, false).unwrap()
+        Tls::for_replica(authority, &own, false).unwrap()
     };
-    let old = Authority::found().unwrap();
-    let new = Authority::found().unwrap().after(&old).unwrap();
-    let alone = Authority::of(Key::from_bytes(&new.key().to_bytes()).unwrap()).unwrap();
+    let old = Authority::generate().unwrap();
+    let new = Authority::generate().unwrap().after(&old).unwrap();
+    let alone = Authority::from_key(Key::from_bytes(&new.key().to_bytes()).unwrap()).unwrap();
     let (before, between, after) = (replica(&old), replica(&new), replica(&alone));
-    let (agent, client) = (machine(&old, Role::Agent), Tls::of_client(old.ca()).unwrap());
+    let (agent, client) = (machine(&old, Role::Agent), Tls::for_client(old.ca()).unwrap());
     let renewed = machine(&new, Role::Agent);
     for (from, to) in [
         (&before, &between),
@@ -118,7 +118,7 @@ async fn a_ca_takes_the_place_of_another_one() {
     for from in [&before, &agent, &client] {
         assert!(meet(from, &after, Role::Replica).await.1.is_err());
     }
-    let stolen = Tls::of_machine(new.ca(), &old.issue(Role::Replica).unwrap()).unwrap();
+    let stolen = Tls::for_machine(new.ca(), &old.issue(Role::Replica).unwrap()).unwrap();
     assert!(meet(&stolen, &after, Role::Replica).await.0.is_err(), "it knows the new CA, and has the old one's key");
 }
 
@@ -127,8 +127,8 @@ const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
 #[tokio::test]
 async fn a_lenient_program_goes_on_in_plaintext_with_one_that_knows_no_tls() {
-    let authority = Authority::found().unwrap();
-    let lenient = Tls::of_replica(&authority, &authority.issue(Role::Replica).unwrap(), true).unwrap();
+    let authority = Authority::generate().unwrap();
+    let lenient = Tls::for_replica(&authority, &authority.issue(Role::Replica).unwrap(), true).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (mut first, _) = listener.accept().await.unwrap();
@@ -145,7 +145,7 @@ async fn a_lenient_program_goes_on_in_plaintext_with_one_that_knows_no_tls() {
 #[tokio::test]
 async fn a_server_without_tls_is_told_as_such() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let client = Tls::of_client(Authority::found().unwrap().ca()).unwrap();
+    let client = Tls::for_client(Authority::generate().unwrap().ca()).unwrap();
     // A port that takes HTTP/1, too, waits for the greeting, and does not understand it.
     for answer in [&SETTINGS[..], b"HTTP/1.1 400 Bad Request\r\n\r\n"] {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -158,22 +158,22 @@ async fn a_server_without_tls_is_told_as_such() {
 
 #[tokio::test]
 async fn a_machine_is_known_by_its_key_and_a_replica_by_its_id() {
-    let authority = Authority::found().unwrap();
-    let replica = |id| Tls::of_machine(authority.ca(), &authority.issue_to_replica(id, &[]).unwrap()).unwrap();
+    let authority = Authority::generate().unwrap();
+    let replica = |id| Tls::for_machine(authority.ca(), &authority.issue_to_replica(id, &[]).unwrap()).unwrap();
     let (server, agent, other) = (replica(1), machine(&authority, Role::Agent), machine(&authority, Role::Agent));
     let key = async |of: &Tls| talk(of, &server, Role::Replica).await.0.unwrap().key;
     let own = authority.issue(Role::Agent).unwrap();
-    let shown = key(&Tls::of_machine(authority.ca(), &own).unwrap()).await;
+    let shown = key(&Tls::for_machine(authority.ca(), &own).unwrap()).await;
     assert_eq!((shown, signer(&own.chain)), (key_of_machine(&own.key.public()), shown));
     assert_eq!(key(&agent).await, key(&agent).await);
     assert_ne!(key(&agent).await, key(&other).await);
-    assert_eq!(key(&Tls::of_client(authority.ca()).unwrap()).await, None);
+    assert_eq!(key(&Tls::for_client(authority.ca()).unwrap()).await, None);
     for start in [replica(7), replica(7)] {
         assert_eq!(key(&start).await, Some(key_of_replica(7)), "it has a new key at each start");
     }
 
-    assert_eq!([1, 2].map(|_| agent.clone().shut_out([key_of_replica(7)])), [true, false]);
-    assert!(agent.has_shut_out(&key_of_replica(7)) && !other.has_shut_out(&key_of_replica(7)));
+    assert_eq!([1, 2].map(|_| agent.clone().revoke_replicas([key_of_replica(7)])), [true, false]);
+    assert!(agent.is_revoked(&key_of_replica(7)) && !other.is_revoked(&key_of_replica(7)));
     let refused = meet(&agent, &replica(7), Role::Replica).await.1.unwrap_err();
     assert!(refused.to_string().contains("removed from the cluster"), "{refused}");
     meet(&agent, &replica(8), Role::Replica).await.1.unwrap();
@@ -181,7 +181,7 @@ async fn a_machine_is_known_by_its_key_and_a_replica_by_its_id() {
 
 #[test]
 fn a_replicas_certificate_is_valid_for_its_hosts() {
-    let authority = Authority::found().unwrap();
+    let authority = Authority::generate().unwrap();
     let hosts = ["head.example", "10.0.0.7", "::1", "köln"];
     let issued = authority.issue_to_replica(7, &hosts).unwrap();
     let own = CertificateDer::from(issued.chain[0].as_slice());
@@ -199,11 +199,11 @@ fn a_replicas_certificate_is_valid_for_its_hosts() {
 
 #[tokio::test]
 async fn dates_do_not_count() {
-    let authority = Authority::found().unwrap();
+    let authority = Authority::generate().unwrap();
     for years in [(1980, 1990), (3000, 3001)] {
         let key = Key::generate().unwrap();
         let chain = authority.certify_between(&key.public(), Role::Replica, years).unwrap();
-        let dated = Tls::of_machine(authority.ca(), &Certificate { chain, key }).unwrap();
+        let dated = Tls::for_machine(authority.ca(), &Certificate { chain, key }).unwrap();
         let (via, connected) = meet(&dated, &dated, Role::Replica).await;
         connected.unwrap();
         assert_eq!(via.unwrap(), Via::Tls(Some(Role::Replica)));
@@ -212,7 +212,7 @@ async fn dates_do_not_count() {
 
 #[tokio::test]
 async fn plaintext_is_told_from_tls() {
-    let authority = Authority::found().unwrap();
+    let authority = Authority::generate().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     client.write_all(b"PRI").await.unwrap();
@@ -224,14 +224,14 @@ async fn plaintext_is_told_from_tls() {
 
 #[test]
 fn secrets_are_not_printed_and_fingerprints_are_read_back() {
-    let authority = Authority::found().unwrap();
+    let authority = Authority::generate().unwrap();
     assert!(format!("{authority:?}").contains("Key(..)"));
     assert_eq!(authority.ca().to_string().parse(), Ok(authority.ca()));
     for wrong in ["", "ab", "zz", &"é".repeat(16)] {
         assert!(wrong.parse::<Ca>().is_err(), "{wrong}");
     }
     for role in [Some(Role::Replica), Some(Role::Agent), None] {
-        let invitation = Invitation::new(authority.ca(), role, draw_secret().unwrap());
+        let invitation = Invitation::new(authority.ca(), role, generate_secret().unwrap());
         let text = invitation.expose();
         assert_eq!(text.parse(), Ok(invitation.clone()));
         assert!(!format!("{invitation:?}").contains(invitation.secret()));

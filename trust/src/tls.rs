@@ -19,7 +19,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-use crate::verify::{self, Removed, Verifier};
+use crate::verify::{self, RevokedReplicas, Verifier};
 use crate::{Authority, Ca, Key, Role, SiteCertificate};
 
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +59,7 @@ pub struct Tls {
     /// `None` without an own certificate.
     server: Option<Arc<ServerConfig>>,
     site: Option<Arc<SiteCertificate>>,
-    removed: Removed,
+    removed: RevokedReplicas,
     /// Goes on in plaintext with a program that knows no TLS.
     is_lenient: bool,
 }
@@ -74,28 +74,28 @@ impl fmt::Debug for Tls {
 }
 
 /// HTTP/2, which all connections of ours carry.
-const PROTOCOL: &[u8] = b"h2";
+const ALPN_H2: &[u8] = b"h2";
 /// What other programs may talk to a replica.
-const OTHER_PROTOCOL: &[u8] = b"http/1.1";
+const ALPN_HTTP1: &[u8] = b"http/1.1";
 
 impl Tls {
     /// For a program without a certificate.
-    pub fn of_client(ca: Ca) -> Result<Self, TlsError> {
+    pub fn for_client(ca: Ca) -> Result<Self, TlsError> {
         Self::new(ca, None, None)
     }
 
-    pub fn of_machine(ca: Ca, own: &Certificate) -> Result<Self, TlsError> {
+    pub fn for_machine(ca: Ca, own: &Certificate) -> Result<Self, TlsError> {
         Self::new(ca, None, Some(own))
     }
 
     /// `is_lenient`: the cluster becomes secure, and some of its machines don't know TLS yet.
-    pub fn of_replica(authority: &Authority, own: &Certificate, is_lenient: bool) -> Result<Self, TlsError> {
+    pub fn for_replica(authority: &Authority, own: &Certificate, is_lenient: bool) -> Result<Self, TlsError> {
         Ok(Self { is_lenient, ..Self::new(authority.ca(), authority.former(), Some(own))? })
     }
 
     fn new(ca: Ca, former: Option<Ca>, own: Option<&Certificate>) -> Result<Self, TlsError> {
         let provider = Arc::new(provider());
-        let removed = Removed::default();
+        let removed = RevokedReplicas::default();
         let verifier = Arc::new(Verifier { ca, former, provider: provider.clone(), removed: removed.clone() });
         // A server of rustls asks for the strongest exchange that its client knows, at the price of a second round trip.
         let of_client = CryptoProvider { kx_groups: vec![X25519], ..(*provider).clone() };
@@ -108,7 +108,7 @@ impl Tls {
             Some(own) => client.with_client_auth_cert(chain(own), key(own)).map_err(TlsError::other)?,
             None => client.with_no_client_auth(),
         };
-        client.alpn_protocols = vec![PROTOCOL.to_vec()];
+        client.alpn_protocols = vec![ALPN_H2.to_vec()];
         // Connections live long, and each one proves its machine anew.
         client.resumption = Resumption::disabled();
         let server = own.map(|own| server(provider, verifier, chain(own), key(own))).transpose()?;
@@ -126,12 +126,12 @@ impl Tls {
 
     /// From now on this program and the clones of these settings call none of these replicas, by their
     /// [`crate::key_of_replica`]. True: some are new.
-    pub fn shut_out(&self, replicas: impl IntoIterator<Item = [u8; 32]>) -> bool {
+    pub fn revoke_replicas(&self, replicas: impl IntoIterator<Item = [u8; 32]>) -> bool {
         self.removed.add(replicas)
     }
 
-    /// Whether [`Tls::shut_out`] named this replica.
-    pub fn has_shut_out(&self, key: &[u8; 32]) -> bool {
+    /// Whether [`Tls::revoke_replicas`] named this replica.
+    pub fn is_revoked(&self, key: &[u8; 32]) -> bool {
         self.removed.has(key)
     }
 
@@ -147,12 +147,12 @@ impl Tls {
         let at = stream.peer_addr();
         match TlsConnector::from(self.client.clone()).connect(verify::name(role), stream).await {
             Ok(stream) => Ok(Either::Left(stream)),
-            Err(error) if self.is_lenient && told(&error) == PLAINTEXT => {
+            Err(error) if self.is_lenient && error_message(&error) == PLAINTEXT => {
                 let stream = TcpStream::connect(at?).await?;
                 stream.set_nodelay(true)?;
                 Ok(Either::Right(stream))
             }
-            Err(error) => Err(io::Error::new(error.kind(), format!("tls connect error: {}", told(&error)))),
+            Err(error) => Err(io::Error::new(error.kind(), format!("tls connect error: {}", error_message(&error)))),
         }
     }
 }
@@ -177,12 +177,12 @@ pub const PLAINTEXT: &str = "it talks in plaintext, as an open cluster does";
 const CERTIFICATE: &str = "its certificate is not";
 
 /// Whether [`Tls::connect`] tells the same of this machine each time: it is none of this cluster's, or of another kind.
-pub fn is_lasting(told: &str) -> bool {
+pub fn is_permanent_error(told: &str) -> bool {
     told.contains(PLAINTEXT) || told.contains(CERTIFICATE)
 }
 
 /// The error's text; a refusal by our own verifier without what rustls writes around it.
-fn told(error: &io::Error) -> String {
+fn error_message(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         // HTTP/2 begins with the length of a frame, and HTTP/1 with a letter: neither is the type of a TLS record.
         Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)) => PLAINTEXT.to_owned(),
@@ -203,7 +203,7 @@ pub(crate) fn server(
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
         .map_err(TlsError::other)?;
-    server.alpn_protocols = vec![PROTOCOL.to_vec(), OTHER_PROTOCOL.to_vec()];
+    server.alpn_protocols = vec![ALPN_H2.to_vec(), ALPN_HTTP1.to_vec()];
     server.send_tls13_tickets = 0;
     Ok(Arc::new(server))
 }

@@ -22,14 +22,14 @@ pub(crate) struct Verifier {
     /// The CA before it, while that one's certificates count as well.
     pub(crate) former: Option<Ca>,
     pub(crate) provider: Arc<CryptoProvider>,
-    pub(crate) removed: Removed,
+    pub(crate) removed: RevokedReplicas,
 }
 
 /// Replicas that were removed from the cluster, as far as this program was told. Clones share the list.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Removed(Arc<Mutex<BTreeSet<[u8; 32]>>>);
+pub(crate) struct RevokedReplicas(Arc<Mutex<BTreeSet<[u8; 32]>>>);
 
-impl Removed {
+impl RevokedReplicas {
     /// True: some are new.
     pub(crate) fn add(&self, keys: impl IntoIterator<Item = [u8; 32]>) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -64,7 +64,7 @@ impl Refusal {
 pub(crate) fn ca_of(certificate: &[u8]) -> Result<Ca, TlsError> {
     let certificate = CertificateDer::from(certificate);
     let anchor = anchor_from_trusted_cert(&certificate).map_err(TlsError::other)?;
-    Ok(Ca::of(&anchor.subject_public_key_info))
+    Ok(Ca::from_public_key(&anchor.subject_public_key_info))
 }
 
 /// The role that a verified certificate names.
@@ -101,7 +101,7 @@ fn check(
     let authorities = others.iter().filter_map(|other| anchor_from_trusted_cert(other).ok());
     let anchors: Vec<TrustAnchor<'_>> = authorities
         .filter(|anchor| {
-            let its = Ca::of(&anchor.subject_public_key_info);
+            let its = Ca::from_public_key(&anchor.subject_public_key_info);
             its == ca || former == Some(its)
         })
         .collect();

@@ -17,7 +17,7 @@ use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response
 use tonic::{Code, Status};
 use tower::Service;
 use tower::util::BoxCloneSyncService;
-use trust::Met;
+use trust::PeerInfo;
 
 use crate::problem::Problem;
 
@@ -34,14 +34,14 @@ const TRY_MS: u64 = 5_000;
 pub(crate) struct Calls {
     inside: Inside,
     /// What proves the caller, and whom it says to be.
-    met: Option<Met>,
+    met: Option<PeerInfo>,
     headers: HeaderMap,
     /// The leader is to answer reads, too.
     passes_on: bool,
 }
 
 impl Calls {
-    pub(crate) fn new(inside: Inside, met: Option<Met>, asked: &HeaderMap) -> Self {
+    pub(crate) fn new(inside: Inside, met: Option<PeerInfo>, asked: &HeaderMap) -> Self {
         let shown = [AUTHORIZATION, HeaderName::from_static(USER), HeaderName::from_static(CLUSTER)]
             .into_iter()
             .filter_map(|name| {

@@ -8,7 +8,7 @@ use tonic::Status;
 use tonic::codegen::http::header::{CONTENT_TYPE, HOST, ORIGIN};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{HeaderMap, Method, StatusCode, Version};
-use trust::{Met, Via};
+use trust::{PeerInfo, Via};
 
 use crate::layer::Host;
 use crate::problem::Problem;
@@ -22,7 +22,7 @@ pub(crate) fn admit(host: &dyn Host, site: &Site, parts: &mut Parts) -> Result<(
     }
     if is_probe(parts) {
         // Load balancers probe with any Host or none, and in plaintext. A probe has no identity to borrow.
-        parts.extensions.insert(Met { from: None, via: Via::Plain, key: None, account: None });
+        parts.extensions.insert(PeerInfo { from: None, via: Via::Plain, key: None, account: None });
         return Ok(());
     }
     check_site(host, site, parts)?;
@@ -34,7 +34,7 @@ pub(crate) fn admit(host: &dyn Host, site: &Site, parts: &mut Parts) -> Result<(
     }
     if let Some(url) = &site.public_url {
         // The socket may be the proxy's, whose account says nothing about the client.
-        if let Some(met) = parts.extensions.get_mut::<Met>() {
+        if let Some(met) = parts.extensions.get_mut::<PeerInfo>() {
             met.account = None;
         }
         parts.headers.remove(proto::client::CALLER);
@@ -92,7 +92,7 @@ fn meant(parts: &Parts) -> &str {
 
 /// Whether the request came over TLS, which a proxy on this machine may have terminated.
 pub(crate) fn is_encrypted(parts: &Parts) -> bool {
-    parts.extensions.get::<Met>().is_some_and(|met| match met.via {
+    parts.extensions.get::<PeerInfo>().is_some_and(|met| match met.via {
         Via::Tls(_) => true,
         Via::Plain => parts.extensions.get::<PublicUrl>().is_some_and(PublicUrl::is_https),
         Via::Exposed => false,
@@ -117,7 +117,7 @@ pub(crate) fn check_change(host: &dyn Host, parts: &Parts) -> Result<(), Problem
 }
 
 pub(crate) fn may_change(host: &dyn Host, parts: &Parts) -> bool {
-    let from = parts.extensions.get::<Met>().and_then(|met| met.from).map(|from| from.ip().to_canonical());
+    let from = parts.extensions.get::<PeerInfo>().and_then(|met| met.from).map(|from| from.ip().to_canonical());
     let own = host_of(&host.address()).parse::<IpAddr>().ok().map(|own| own.to_canonical());
     let is_near = from.is_none_or(|from| from.is_loopback() || Some(from) == own);
     host.is_secure() || is_near
@@ -174,7 +174,7 @@ mod tests {
             None
         }
 
-        fn name_of(&self, _: Option<&Met>, _: &HeaderMap) -> Option<String> {
+        fn name_of(&self, _: Option<&PeerInfo>, _: &HeaderMap) -> Option<String> {
             None
         }
     }
@@ -186,7 +186,7 @@ mod tests {
             request.headers_mut().insert(*name, value.parse().expect("plain ASCII"));
         }
         let from = Some((from.parse::<IpAddr>().expect("an address"), 40_000).into());
-        request.extensions_mut().insert(Met { from, via: Via::Plain, key: None, account: None });
+        request.extensions_mut().insert(PeerInfo { from, via: Via::Plain, key: None, account: None });
         request.into_parts().0
     }
 

@@ -12,7 +12,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Request, Response};
 use tower::Service;
 use tower::util::BoxCloneSyncService;
-use trust::Met;
+use trust::PeerInfo;
 
 use crate::problem::Problem;
 use crate::{Site, dashboard, guard, routes};
@@ -35,7 +35,7 @@ pub trait Host: Send + Sync + 'static {
     fn agent(&self, node: &str) -> Option<Transport>;
 
     /// The proven name of a caller; `None` in an open cluster, and for strangers.
-    fn name_of(&self, met: Option<&Met>, headers: &HeaderMap) -> Option<String>;
+    fn name_of(&self, met: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String>;
 }
 
 /// A layer's service in front of all gRPC services of a replica.

@@ -4,7 +4,7 @@ use futures::future::BoxFuture;
 use serde_json::Value;
 use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode};
-use trust::Met;
+use trust::PeerInfo;
 
 use crate::asked::{self, Asked, decoded};
 use crate::calls::{Calls, Inside};
@@ -139,7 +139,7 @@ async fn answered(inside: Inside, common: Common, request: Request<Body>) -> Res
     let parameters = asked::parameters(operation, &path, parts.uri.query().unwrap_or_default())?;
     asked::check_headers(operation, &parts.headers)?;
     let (body, text) = asked::body(operation, &parts.headers, body).await?;
-    let met = parts.extensions.get::<Met>();
+    let met = parts.extensions.get::<PeerInfo>();
     let stated = || parts.headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()));
     let user = common.host.name_of(met, &parts.headers);
     let user = user.unwrap_or_else(|| stated().unwrap_or_default().into_owned());

@@ -8,13 +8,13 @@ use proto::v1::agent_files_client::AgentFilesClient;
 use proto::{Client, v1};
 use tonic::{Code, Status, Streaming};
 
-use super::source::{Source, Which, gone, is_refusal, readable, source};
+use super::source::{Source, OutputSelector, gone, is_refusal, readable, source};
 use crate::connect::follow::Follower;
 use crate::exit::{FAILURE, Failure, NOT_FOUND, UNAVAILABLE};
 
 /// Most files that are counted after a job's end, and the time limit for counting.
-const COUNTED: usize = 1_000;
-const COUNTS: Duration = Duration::from_secs(2);
+const MAX_COUNTED_FILES: usize = 1_000;
+const COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The files below a path, or with `list` only their names.
 pub async fn open(
@@ -53,21 +53,21 @@ pub fn refused(source: &Source, status: Status) -> Failure {
 }
 
 /// The hint of `ares run` about files in a fresh directory, if there are any and their machine answers in time.
-pub async fn left(follower: &Follower, job: &v1::Job) -> Option<String> {
+pub async fn artifacts_hint(follower: &Follower, job: &v1::Job) -> Option<String> {
     let is_fresh = job.spec.as_ref()?.body.as_ref()?.cwd.is_empty();
     if !is_fresh {
         return None;
     }
     let counted = async {
-        let source = source(follower, job, Which::default()).await.ok()??;
+        let source = source(follower, job, OutputSelector::default()).await.ok()??;
         let mut pieces = open(&follower.client, &source, Path::new(""), true).await.ok()?;
         let mut count = 0;
-        while let Some(piece) = pieces.message().await.ok()?.filter(|_| count <= COUNTED) {
+        while let Some(piece) = pieces.message().await.ok()?.filter(|_| count <= MAX_COUNTED_FILES) {
             count += usize::from(piece.file.is_some());
         }
         Some((count, source.node))
     };
-    let (count, node) = tokio::time::timeout(COUNTS, counted).await.ok()??;
+    let (count, node) = tokio::time::timeout(COUNT_TIMEOUT, counted).await.ok()??;
     said(count, &node, job.id)
 }
 
@@ -75,8 +75,8 @@ fn said(count: usize, node: &str, job_id: u64) -> Option<String> {
     let files = match count {
         0 => return None,
         1 => "1 file".to_owned(),
-        2..=COUNTED => format!("{count} files"),
-        _ => format!("more than {COUNTED} files"),
+        2..=MAX_COUNTED_FILES => format!("{count} files"),
+        _ => format!("more than {MAX_COUNTED_FILES} files"),
     };
     Some(format!("It left {files} on {node}: ares fetch {job_id}"))
 }

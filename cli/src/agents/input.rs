@@ -21,13 +21,13 @@ use tonic::Code;
 use super::source::readable;
 use crate::connect::calls::cancel;
 use crate::connect::user;
-use crate::exit::{Outcome, UNWRITTEN};
-use crate::peek::{PIECE, Peek, is_waiting};
+use crate::exit::{Outcome, IO_ERROR};
+use crate::peek::{MAX_CHUNK_BYTES, Peek, is_waiting};
 
 /// Bytes kept for the job's next attempt, which reads the input from the beginning.
-const KEPT: usize = 64 << 20;
+const MAX_REPLAY_BYTES: usize = 64 << 20;
 /// How long to wait, after the job's end, for its agent to say how much the job read.
-const TOLD: Duration = Duration::from_secs(2);
+const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks at the input in its own thread, and only when asked.
 struct Reader {
@@ -43,7 +43,7 @@ impl Reader {
         let (asks, asked) = std::sync::mpsc::channel();
         let (give, pieces) = mpsc::channel(1);
         let looks_at = source.clone();
-        std::thread::spawn(move || while asked.recv().is_ok() && give.blocking_send(looks_at.look()).is_ok() {});
+        std::thread::spawn(move || while asked.recv().is_ok() && give.blocking_send(looks_at.peek()).is_ok() {});
         Self { source, asks, pieces, asked: false }
     }
 
@@ -83,7 +83,7 @@ impl Input {
     /// The input after the first `at` bytes, which the job has read; empty at the end.
     async fn after(&mut self, at: usize) -> io::Result<Vec<u8>> {
         if !self.lost && at < self.read.len() {
-            return Ok(self.read[at..self.read.len().min(at + PIECE)].to_vec());
+            return Ok(self.read[at..self.read.len().min(at + MAX_CHUNK_BYTES)].to_vec());
         }
         if self.ended {
             return Ok(Vec::new());
@@ -93,7 +93,7 @@ impl Input {
         self.ended = piece.is_empty();
         self.seen += piece.len();
         self.is_open.store(self.seen > self.taken, Ordering::Release);
-        self.lost |= self.read.len() + piece.len() > KEPT;
+        self.lost |= self.read.len() + piece.len() > MAX_REPLAY_BYTES;
         match self.lost {
             true => self.read = Vec::new(),
             false => self.read.extend(&piece),
@@ -114,7 +114,7 @@ impl Input {
 
 /// Where an attempt's first process runs.
 #[derive(Clone)]
-struct Place {
+struct InputTarget {
     node: String,
     address: String,
     token: u64,
@@ -132,12 +132,12 @@ pub async fn pass_on(client: &Client, job_id: u64, following: impl Future<Output
     let code = tokio::select! {
         ended = &mut following => {
             // The command does not wait if the cluster stops answering at this point.
-            let _ = tokio::time::timeout(2 * TOLD, feeding).await;
+            let _ = tokio::time::timeout(2 * FINAL_ACK_TIMEOUT, feeding).await;
             ended?
         }
         () = &mut feeding => following.await?,
     };
-    Ok(if code == ExitCode::SUCCESS && is_cut.load(Ordering::Acquire) { UNWRITTEN.into() } else { code })
+    Ok(if code == ExitCode::SUCCESS && is_cut.load(Ordering::Acquire) { IO_ERROR.into() } else { code })
 }
 
 /// Ends with the job, once unread input is left to the shell again.
@@ -148,7 +148,7 @@ async fn feed(client: &Client, job_id: u64, input: Input) {
     let is_open = input.is_open.clone();
     let input = Arc::new(Mutex::new(input));
     let mut last = 0;
-    let mut sending: Option<Sending> = None;
+    let mut sending: Option<SendTask> = None;
     loop {
         let mut updates = client.watch_job(v1::WatchJobRequest { job_id, output: true }).await.ok();
         while let Some(updates) = &mut updates
@@ -156,7 +156,7 @@ async fn feed(client: &Client, job_id: u64, input: Input) {
         {
             if job.result.is_some() {
                 if let Some(sending) = sending.as_mut().filter(|_| is_open.load(Ordering::Acquire))
-                    && tokio::time::timeout(TOLD, &mut sending.0).await.is_err()
+                    && tokio::time::timeout(FINAL_ACK_TIMEOUT, &mut sending.0).await.is_err()
                 {
                     sending.0.abort();
                     input.lock().await.take(usize::MAX);
@@ -178,24 +178,24 @@ async fn feed(client: &Client, job_id: u64, input: Input) {
             // The previous attempt is over; this releases the input.
             drop(sending.take());
             let (node, address) = (part.node.clone(), part.address.clone());
-            let place = Place { node, address, token: job.token, permit: job.permit.clone() };
+            let place = InputTarget { node, address, token: job.token, permit: job.permit.clone() };
             let (client, input) = (client.clone(), input.clone());
-            sending = Some(Sending(tokio::spawn(async move { send(&client, job_id, &place, &input).await })));
+            sending = Some(SendTask(tokio::spawn(async move { send(&client, job_id, &place, &input).await })));
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// Aborts its task when it is dropped.
-struct Sending(JoinHandle<()>);
+struct SendTask(JoinHandle<()>);
 
-impl Drop for Sending {
+impl Drop for SendTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-async fn send(client: &Client, job_id: u64, place: &Place, input: &Mutex<Input>) {
+async fn send(client: &Client, job_id: u64, place: &InputTarget, input: &Mutex<Input>) {
     let mut input = input.lock().await;
     if input.lost {
         eprintln!("Job {job_id} starts again, and its input can't be read a second time: cancelling it.");
@@ -242,7 +242,7 @@ async fn send(client: &Client, job_id: u64, place: &Place, input: &Mutex<Input>)
 /// One call to the agent, until the input or the attempt has ended. `sent`: bytes; `None` until the job asks for some.
 async fn attempt(
     client: &Client,
-    place: &Place,
+    place: &InputTarget,
     input: &mut Input,
     sent: &mut Option<usize>,
 ) -> Result<(), tonic::Status> {
@@ -366,7 +366,7 @@ mod tests {
         let server = tonic::transport::Server::builder().add_service(service);
         let serving = tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         let client = Client::new(vec![address.clone()], Identity::default());
-        send(&client, 1, &Place { node: "n1".into(), address, token, permit: None }, input).await;
+        send(&client, 1, &InputTarget { node: "n1".into(), address, token, permit: None }, input).await;
         serving.abort();
         given.recv().await.unwrap()
     }

@@ -2,11 +2,11 @@
 
 use std::io::{self, IsTerminal};
 
-use super::source::Which;
+use super::source::OutputSelector;
 use crate::output;
 
 /// A longer line is printed in parts.
-const LONGEST: usize = 64 << 10;
+const MAX_LINE_BYTES: usize = 64 << 10;
 /// Clears the line of a terminal, on which the progress bar of another process may stand.
 const CLEAR: &[u8] = output::TO_END.as_bytes();
 
@@ -14,7 +14,7 @@ const CLEAR: &[u8] = output::TO_END.as_bytes();
 const OF_FILES: &[u8] = b"ares: its ";
 
 /// What stands before each line: `3` for a process, `17_5` for a task, `17_5 3` for a process of a task.
-fn label(which: Which) -> Option<String> {
+fn label(which: OutputSelector) -> Option<String> {
     match (which.task, which.all_ranks) {
         (Some(task), true) => Some(format!("{task} {}", which.rank)),
         (Some(task), false) => Some(task.to_string()),
@@ -31,7 +31,7 @@ pub struct Printer {
 }
 
 impl Printer {
-    pub fn new(which: Which) -> Self {
+    pub fn new(which: OutputSelector) -> Self {
         let lines = label(which).map(|label| Lines::new(&label, io::stdout().is_terminal()));
         Self { is_own: which.is_own, is_at_begin: which.names_files, lines }
     }
@@ -89,7 +89,7 @@ impl Lines {
         let mut text = Vec::new();
         for piece in bytes.split_inclusive(is_end) {
             self.begun.extend_from_slice(piece);
-            if piece.last().is_some_and(is_end) || self.begun.len() >= LONGEST {
+            if piece.last().is_some_and(is_end) || self.begun.len() >= MAX_LINE_BYTES {
                 text.extend(self.line());
             }
         }
@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(printed(&["on", "e\ntwo\n\nth", "ree"], false), "3: one\n3: two\n3: \n3: three\n");
         assert_eq!(printed(&["one\r\n10%\r20%\n"], false), "3: one\r\n3: 10%\r20%\n");
         assert_eq!(printed(&[], false), "");
-        let long = "x".repeat(LONGEST);
+        let long = "x".repeat(MAX_LINE_BYTES);
         assert_eq!(printed(&[&long, "y"], false), format!("3: {long}\n3: y\n"));
     }
 

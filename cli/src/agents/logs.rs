@@ -11,9 +11,9 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::Code;
 
 use super::lines::Printer;
-use super::sinks::{Printed, copy_with_file};
+use super::sinks::{PrintedOffsets, copy_with_file};
 use super::source::{
-    Source, Which, check_rank, gone, has_writers, in_time, is_refusal, patience, ranks, readable, source,
+    Source, OutputSelector, check_rank, gone, has_writers, in_time, is_refusal, agent_timeout, ranks, readable, source,
 };
 use crate::connect::calls::known;
 use crate::connect::follow::Follower;
@@ -24,7 +24,7 @@ use crate::texts::attempts::{could_not_start, failed_otherwise, placement, start
 use crate::texts::waits;
 
 /// After this long without an answer a follower checks whether the attempt is still alive.
-const AGENT_DOUBT: Duration = Duration::from_secs(1);
+const LIVENESS_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a job has no output: if it has ended, and if not.
 const NOT_STARTED: [&str; 2] = ["ended before it started", "has not started"];
@@ -39,15 +39,15 @@ pub fn has_not_started(failure: &Failure) -> bool {
 pub async fn stream_job(
     follower: &Follower,
     job_id: u64,
-    which: Which,
-    files: Option<&Printed>,
+    which: OutputSelector,
+    files: Option<&PrintedOffsets>,
 ) -> Result<(), Failure> {
     let mut is_read = true;
     each_attempt(follower, job_id, which, async |job: &v1::Job, source: Source| {
         if is_read {
             is_read = match which.all_ranks && has_writers(job) {
                 true => copy_all(follower, job, which, files).await?,
-                false => copy_rank(follower, job, source, Which { all_ranks: false, ..which }, files).await?,
+                false => copy_rank(follower, job, source, OutputSelector { all_ranks: false, ..which }, files).await?,
             };
         }
         Ok(true)
@@ -60,7 +60,7 @@ pub async fn stream_job(
 pub async fn each_attempt(
     follower: &Follower,
     job_id: u64,
-    which: Which,
+    which: OutputSelector,
     mut take: impl AsyncFnMut(&v1::Job, Source) -> Result<bool, Failure>,
 ) -> Result<(), Failure> {
     let mut last_token = 0;
@@ -161,7 +161,7 @@ fn missed(job: &v1::Job, count: usize, behind: u64) -> Vec<v1::Job> {
 }
 
 /// Tells that machines pull the image of an attempt, as soon as they do: that can take minutes.
-async fn tell_of_pull(follower: &Follower, job: &v1::Job, which: Which) {
+async fn tell_of_pull(follower: &Follower, job: &v1::Job, which: OutputSelector) {
     let has_image = job.spec.as_ref().is_some_and(|spec| !spec.image.is_empty());
     let is_quiet = which.is_own && !which.say_where;
     let is_told = which.say_where && job.reason_code == PULLING;
@@ -196,10 +196,10 @@ async fn copy_rank(
     follower: &Follower,
     job: &v1::Job,
     source: Source,
-    which: Which,
-    files: Option<&Printed>,
+    which: OutputSelector,
+    files: Option<&PrintedOffsets>,
 ) -> Result<bool, Failure> {
-    let which = Which { names_files: crate::texts::sinks::of(job).is_some(), ..which };
+    let which = OutputSelector { names_files: crate::texts::sinks::file_patterns(job).is_some(), ..which };
     match files {
         Some(printed) => copy_with_file(follower, job, source, which, printed).await,
         None => copy(follower, job.id, source, which, job.result.is_some()).await,
@@ -207,9 +207,9 @@ async fn copy_rank(
 }
 
 /// Copies the output of all ranks of an attempt side by side, as [`copy`] does with that of one.
-async fn copy_all(follower: &Follower, job: &v1::Job, which: Which, files: Option<&Printed>) -> Result<bool, Failure> {
+async fn copy_all(follower: &Follower, job: &v1::Job, which: OutputSelector, files: Option<&PrintedOffsets>) -> Result<bool, Failure> {
     let copies = (0..ranks(job)).map(|rank| async move {
-        let which = Which { rank, ..which };
+        let which = OutputSelector { rank, ..which };
         let Some(source) = source(follower, job, which).await? else { return Ok(()) };
         // One that can't print ends them all.
         copy_rank(follower, job, source, which, files).await?.then_some(()).ok_or(None::<Failure>)
@@ -227,7 +227,7 @@ pub async fn copy(
     follower: &Follower,
     job_id: u64,
     mut source: Source,
-    which: Which,
+    which: OutputSelector,
     ended: bool,
 ) -> Result<bool, Failure> {
     let mut printer = Printer::new(which);
@@ -259,18 +259,18 @@ pub async fn copy(
         };
         let start = offset;
         let failure = match read(&follower.client, &source, request, &mut printer, &mut offset).await {
-            Ok(Passed::All) => return Ok(true),
-            Ok(Passed::Unread(error)) => {
+            Ok(CopyProgress::All) => return Ok(true),
+            Ok(CopyProgress::Unread(error)) => {
                 eprintln!("{}", unread(job_id, &error));
                 return Ok(false);
             }
-            Ok(Passed::Part) if !which.follow || ended => return Ok(true),
-            Ok(Passed::Part) => None,
+            Ok(CopyProgress::Part) if !which.follow || ended => return Ok(true),
+            Ok(CopyProgress::Part) => None,
             Err(status) => Some(status),
         };
         let is_missing = failure.as_ref().is_some_and(|failure| failure.code() == Code::NotFound);
         if is_missing && (ended || !which.follow) && !std::mem::replace(&mut has_looked, true) {
-            let job = look(follower, job_id).await?;
+            let job = fetch_job(follower, job_id).await?;
             let over = job.attempts.iter().find(|attempt| attempt.token == source.token);
             if let Some(text) = over.and_then(could_not_start) {
                 return Err(Failure::new(NOT_FOUND, format!("job {job_id} has no output: {text}")));
@@ -285,11 +285,11 @@ pub async fn copy(
         }
         if source.permit.is_some() && failure.as_ref().is_none_or(is_refusal) {
             // It has ended.
-            source.permit = look(follower, job_id).await?.permit;
+            source.permit = fetch_job(follower, job_id).await?.permit;
         }
         let unheard = unheard_since.elapsed();
-        if unheard > AGENT_DOUBT && which.follow && !ended {
-            let job = look(follower, job_id).await?;
+        if unheard > LIVENESS_CHECK_DELAY && which.follow && !ended {
+            let job = fetch_job(follower, job_id).await?;
             // An attempt that could not start is over soon, and the next one may have ended by now.
             let newest = job.result.as_ref().map_or(job.token, |result| result.token);
             if job.result.is_some() && newest == source.token {
@@ -307,7 +307,7 @@ pub async fn copy(
                 return Ok(true);
             } else if job.reason_code == PULLING {
                 if !which.is_own || which.say_where {
-                    pull.tell(&format!("Job {job_id}: {}, for {} s", job.reason, unheard.as_secs()));
+                    pull.update(&format!("Job {job_id}: {}, for {} s", job.reason, unheard.as_secs()));
                 }
             } else if !said {
                 said = true;
@@ -318,7 +318,7 @@ pub async fn copy(
                 source = now;
             }
             tokio::time::sleep(Duration::from_millis(400)).await;
-        } else if unheard >= patience(&follower.client) {
+        } else if unheard >= agent_timeout(&follower.client) {
             let starts = !ended && is_live(follower, job_id, &source).await;
             return Err(if starts { absent(job_id, &source, failure) } else { gone(&source, failure) });
         }
@@ -327,7 +327,7 @@ pub async fn copy(
 }
 
 /// The job as it is now.
-pub async fn look(follower: &Follower, job_id: u64) -> Result<v1::Job, Failure> {
+pub async fn fetch_job(follower: &Follower, job_id: u64) -> Result<v1::Job, Failure> {
     let looked = follower.call(job_id, async |client: Client| readable(&client, job_id).await).await;
     looked.map_err(|error| known(error, job_id))
 }
@@ -384,7 +384,7 @@ async fn end_of(client: &Client, source: &Source, rank: u32, tail_bytes: u64) ->
 
 /// How much of a stream was printed.
 #[derive(Debug)]
-enum Passed {
+enum CopyProgress {
     /// All that the rank wrote, and it has ended.
     All,
     /// The stream ended before the rank.
@@ -411,7 +411,7 @@ async fn read(
     request: v1::ReadLogRequest,
     printer: &mut Printer,
     offset: &mut u64,
-) -> Result<Passed, tonic::Status> {
+) -> Result<CopyProgress, tonic::Status> {
     let transport = client
         .transport_to_agent(&source.address)
         .map_err(|error| tonic::Status::invalid_argument(error.to_string()))?;
@@ -431,20 +431,20 @@ async fn pass_on(
     hasty: Option<&Client>,
     offset: &mut u64,
     mut print: impl FnMut(&[u8]) -> io::Result<()>,
-) -> Result<Passed, tonic::Status> {
+) -> Result<CopyProgress, tonic::Status> {
     loop {
         let next = async { chunks.next().await.transpose() };
         let next = match hasty {
             Some(client) => in_time(client, next).await,
             None => next.await,
         };
-        let Some(chunk) = next? else { return Ok(Passed::Part) };
+        let Some(chunk) = next? else { return Ok(CopyProgress::Part) };
         if let Err(error) = print(&chunk.data) {
-            return Ok(Passed::Unread(error));
+            return Ok(CopyProgress::Unread(error));
         }
         *offset = chunk.offset + chunk.data.len() as u64;
         if chunk.end {
-            return Ok(Passed::All);
+            return Ok(CopyProgress::All);
         }
     }
 }
@@ -452,7 +452,7 @@ async fn pass_on(
 /// Prints the last lines of a failed rank to stderr, since only another rank's output was streamed.
 pub async fn show_end(follower: &Follower, job: &v1::Job, rank: u32) -> Result<(), Failure> {
     const LINES: usize = 20;
-    let which = Which { rank, tail_bytes: 16_384, ..Default::default() };
+    let which = OutputSelector { rank, tail_bytes: 16_384, ..Default::default() };
     let Some(source) = source(follower, job, which).await? else { return Ok(()) };
     let end = end_of(&follower.client, &source, rank, which.tail_bytes).await;
     let (_, bytes) = end.map_err(|status| gone(&source, Some(status)))?;
@@ -485,7 +485,7 @@ mod tests {
         };
         let mut offset = 0;
         let passed = pass_on(tokio_stream::iter(endless), None, &mut offset, print).await;
-        assert!(matches!(passed, Ok(Passed::Unread(_))), "{passed:?}");
+        assert!(matches!(passed, Ok(CopyProgress::Unread(_))), "{passed:?}");
         assert_eq!((taken.get(), printed.get(), offset), (3, 3, 4));
     }
 

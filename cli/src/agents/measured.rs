@@ -13,16 +13,16 @@ use super::whereabouts::own_permit;
 use crate::words::span;
 
 /// Machines that are asked at once.
-const AT_ONCE: usize = 128;
+const MAX_CONCURRENT: usize = 128;
 /// Up to so many GPUs of a job have a line each.
-const LISTED_GPUS: usize = 16;
+const MAX_LISTED_GPUS: usize = 16;
 /// From this age on a look at a GPU is told with its age.
-const OLD_MS: u64 = 30_000;
+const STALE_THRESHOLD_MS: u64 = 30_000;
 const SILENT: &str = "its agent did not answer in time";
 const NO_LOAD: &str = "no load was seen: the agent looks every 10 s, and simulated GPUs have none unless one is set";
 
 /// One machine of a running job.
-pub struct Measured {
+pub struct NodeUsage {
     pub node: String,
     /// The job's GPUs there: their numbers and UUIDs.
     gpus: Vec<(u32, String)>,
@@ -32,7 +32,7 @@ pub struct Measured {
 
 /// Asks all machines of the job, for at most `patience`; none if it does not run. In a secure cluster the job needs its
 /// permit, unless it is the user's own.
-pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<Measured> {
+pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<NodeUsage> {
     if job.token == 0 || job.started_clock_ms == 0 || job.lent.is_some() {
         return Vec::new();
     }
@@ -49,9 +49,9 @@ pub async fn measure(client: &Client, job: &v1::Job, patience: Duration) -> Vec<
             reply.map(tonic::Response::into_inner).map_err(|status| why_not(status.code()))
         };
         let gpus = part.gpu_slots.iter().copied().zip(part.gpu_uuids.iter().cloned()).collect();
-        Measured { node: part.node.clone(), gpus, told: timeout_at(until, asked).await.unwrap_or(Err(SILENT)) }
+        NodeUsage { node: part.node.clone(), gpus, told: timeout_at(until, asked).await.unwrap_or(Err(SILENT)) }
     };
-    stream::iter(job.parts.iter().map(of_part)).buffered(AT_ONCE).collect().await
+    stream::iter(job.parts.iter().map(of_part)).buffered(MAX_CONCURRENT).collect().await
 }
 
 fn why_not(code: Code) -> &'static str {
@@ -63,7 +63,7 @@ fn why_not(code: Code) -> &'static str {
     }
 }
 
-impl Measured {
+impl NodeUsage {
     /// Each of the job's GPUs with its number, and what was seen of it.
     fn each_gpu(&self) -> impl Iterator<Item = (u32, &str, Option<&v1::MeasuredGpu>)> {
         let seen = self.told.as_ref().map_or(&[][..], |told| told.gpus.as_slice());
@@ -78,8 +78,8 @@ impl Measured {
 }
 
 /// The lines of `ares show`, each behind its head.
-pub fn lines(all: &[Measured]) -> Vec<(String, String)> {
-    let are_few = all.iter().map(|machine| machine.gpus.len()).sum::<usize>() <= LISTED_GPUS;
+pub fn lines(all: &[NodeUsage]) -> Vec<(String, String)> {
+    let are_few = all.iter().map(|machine| machine.gpus.len()).sum::<usize>() <= MAX_LISTED_GPUS;
     let mut lines = Vec::new();
     for machine in all {
         let uses =
@@ -122,7 +122,7 @@ fn of_gpus(gpus: &[v1::MeasuredGpu]) -> String {
     let most = |of: fn(&v1::MeasuredGpu) -> u64| gpus.iter().map(of).max().unwrap_or(0);
     let peak = most(|gpu| gpu.peak_mem_mib);
     let memory = range(|gpu| Some(gpu.mem_mib)).map(|now| format!("{now} MiB of memory (at most {peak} MiB)"));
-    let age = Some(most(|gpu| gpu.seen_ms_ago)).filter(|ms| *ms >= OLD_MS);
+    let age = Some(most(|gpu| gpu.seen_ms_ago)).filter(|ms| *ms >= STALE_THRESHOLD_MS);
     let age = age.map(|ms| format!("seen {} ago", span(i64::try_from(ms).unwrap_or(i64::MAX))));
     [busy, memory, age].into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
@@ -133,7 +133,7 @@ mod tests {
 
     use super::*;
 
-    fn machine(gpus: u32, seen: u32) -> Measured {
+    fn machine(gpus: u32, seen: u32) -> NodeUsage {
         let gpu = |slot: u32| v1::MeasuredGpu {
             uuid: format!("GPU-{slot}"),
             busy_pct: Some(10 * slot),
@@ -144,14 +144,14 @@ mod tests {
         };
         let rank = |rank| v1::MeasuredRank { rank, mem_mib: 30, peak_mem_mib: 40, cpu_ms: 1_000 };
         let told = v1::MeasureReply { ranks: vec![rank(0), rank(1)], gpus: (0..seen).map(gpu).collect() };
-        Measured {
+        NodeUsage {
             node: "n1".into(),
             gpus: (0..gpus).map(|slot| (slot, format!("GPU-{slot}"))).collect(),
             told: Ok(told),
         }
     }
 
-    fn text(all: &[Measured]) -> Vec<String> {
+    fn text(all: &[NodeUsage]) -> Vec<String> {
         lines(all).into_iter().map(|(head, told)| format!("{head} {told}")).collect()
     }
 
@@ -166,7 +166,7 @@ mod tests {
         let unseen = &text(&[machine(2, 0)])[1];
         assert!(unseen.starts_with("  GPUs no load was seen") && unseen.contains("simulated"), "{unseen}");
         assert_eq!(machine(2, 1).json()["gpus"][1]["busy_pct"], Value::Null);
-        let silent = Measured { told: Err(SILENT), ..machine(2, 2) };
+        let silent = NodeUsage { told: Err(SILENT), ..machine(2, 2) };
         assert_eq!((&silent.json()["error"], &silent.json()["ranks"]), (&json!(SILENT), &json!([])));
         assert_eq!(text(&[silent]), ["Uses on n1: not known, as its agent did not answer in time"]);
     }

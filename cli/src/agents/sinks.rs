@@ -8,36 +8,36 @@ use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::time::Duration;
 
-use gpu_agent::agent::attached::letters;
+use gpu_agent::agent::attached::pattern_letters;
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
 use tonic::{Code, Status};
 
 use super::lines::Printer;
 use super::logs::{copy, is_live};
-use super::source::{Source, Which, in_time};
+use super::source::{Source, OutputSelector, in_time};
 use crate::connect::follow::Follower;
 use crate::exit::Failure;
 use crate::output::visible;
-use crate::texts::sinks::{count, of};
+use crate::texts::sinks::{count, file_patterns};
 
 /// Between two looks at a file that is followed.
-const AGAIN: Duration = Duration::from_millis(200);
-const PIECE: usize = 64 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const CHUNK_BYTES: usize = 64 << 10;
 /// How far the clock of a file server may be behind the cluster's.
-const SKEW_MS: i64 = 5_000;
+const MAX_SKEW_MS: i64 = 5_000;
 /// How long it may take until the cluster learns of a start, or a file of an end.
-const LAG_MS: i64 = 60_000;
+const MAX_LAG_MS: i64 = 60_000;
 
 /// How far each file is printed. Attempts, processes and tasks may share one, which is printed once.
 #[derive(Default)]
-pub struct Printed {
+pub struct PrintedOffsets {
     offsets: RefCell<BTreeMap<String, u64>>,
     /// Files that could not be read, neither at first nor later.
     unread: RefCell<BTreeSet<String>>,
 }
 
-impl Printed {
+impl PrintedOffsets {
     /// Whether a file could not be read, which was told.
     pub fn lacks_some(&self) -> bool {
         !self.unread.borrow().is_empty()
@@ -46,14 +46,14 @@ impl Printed {
 
 /// The files that a log names.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Named {
+struct OutputFiles {
     out: Option<String>,
     err: Option<String>,
     /// Of these lines in the log.
     bytes: usize,
 }
 
-impl Named {
+impl OutputFiles {
     fn read(log: &[u8], files: &v1::Attached) -> Self {
         let mut bytes = 0;
         let mut take = |what: &str, pattern: &str| {
@@ -82,20 +82,20 @@ async fn begin_of(client: &Client, source: &Source, rank: u32) -> Result<Vec<u8>
 }
 
 /// A follower waits until the log has begun. What goes wrong here is told when the log itself is read.
-async fn named(follower: &Follower, source: &Source, files: &v1::Attached, rank: u32, waits: bool) -> Named {
+async fn named(follower: &Follower, source: &Source, files: &v1::Attached, rank: u32, waits: bool) -> OutputFiles {
     let mut has_begun = false;
     loop {
         let log = begin_of(&follower.client, source, rank).await;
         let may_come = log.as_ref().err().is_none_or(|status| status.code() == Code::NotFound);
         let log = log.unwrap_or_default();
-        let named = Named::read(&log, files);
+        let named = OutputFiles::read(&log, files);
         let is_whole = named.out.iter().chain(&named.err).count() == count(files) || named.bytes < log.len();
         if !waits || !may_come || is_whole || has_begun {
             return named;
         }
         // The second line follows the first at once, and a log that is empty at the attempt's end stays so.
         has_begun = !log.is_empty() || !is_live(follower, source.job_id, source).await;
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -110,7 +110,7 @@ async fn earliest_ms(client: &Client, job: &v1::Job) -> i64 {
         }
     };
     let ago_ms = clock_ms.checked_sub(began).filter(|_| began > 0).and_then(|ms| i64::try_from(ms).ok());
-    ago_ms.map_or(0, |ago_ms| unix_ms - ago_ms - LAG_MS).max(job.submitted_unix_ms - SKEW_MS)
+    ago_ms.map_or(0, |ago_ms| unix_ms - ago_ms - MAX_LAG_MS).max(job.submitted_unix_ms - MAX_SKEW_MS)
 }
 
 /// As [`copy`], for a job with files.
@@ -118,13 +118,13 @@ pub async fn copy_with_file(
     follower: &Follower,
     job: &v1::Job,
     source: Source,
-    which: Which,
-    printed: &Printed,
+    which: OutputSelector,
+    printed: &PrintedOffsets,
 ) -> Result<bool, Failure> {
     let ended = job.result.is_some();
-    let Some(files) = of(job) else { return copy(follower, job.id, source, which, ended).await };
+    let Some(files) = file_patterns(job) else { return copy(follower, job.id, source, which, ended).await };
     let follows = which.follow && !ended;
-    let Named { out, err, bytes } = named(follower, &source, files, which.rank, follows).await;
+    let OutputFiles { out, err, bytes } = named(follower, &source, files, which.rank, follows).await;
     let node = source.node.clone();
     let task = which.task.map(|task| format!("{task}: ")).unwrap_or_default();
     let mut notes = Vec::from_iter(err.map(|path| format!("Its stderr is in {path} on {node}.")));
@@ -133,25 +133,25 @@ pub async fn copy_with_file(
     if follows {
         tell(&mut notes);
     }
-    let rest = copy(follower, job.id, source, Which { from_byte: bytes as u64, ..which }, ended);
+    let rest = copy(follower, job.id, source, OutputSelector { from_byte: bytes as u64, ..which }, ended);
     let Some(path) = out else {
         let is_read = rest.await;
         tell(&mut notes);
         return is_read;
     };
     // The lines of a file that several write can't be told apart.
-    let letters = letters(&files.stdout);
+    let letters = pattern_letters(&files.stdout);
     let task_of_file = which.task.filter(|_| letters.contains(['j', 'J', 'a']));
     // No file takes the output of several machines.
     let shape = job.spec.as_ref().and_then(|spec| spec.shape.as_ref());
     let is_of_one_rank = letters.contains('t') || shape.is_some_and(|shape| shape.ranks_per_node <= 1);
-    let labels = Which { task: task_of_file, all_ranks: which.all_ranks && is_of_one_rank, ..which };
+    let labels = OutputSelector { task: task_of_file, all_ranks: which.all_ranks && is_of_one_rank, ..which };
     let earliest_ms = earliest_ms(&follower.client, job).await;
     let mut tail = Tail { path: &path, which, earliest_ms, printed, printer: Printer::new(labels) };
     let is_new = !printed.offsets.borrow().contains_key(&path);
     match tail.pass() {
         Ok(_) if !is_new => {}
-        Ok(changed_ms) if ended && changed_ms > job.ended_unix_ms + LAG_MS => {
+        Ok(changed_ms) if ended && changed_ms > job.ended_unix_ms + MAX_LAG_MS => {
             notes.push(format!("{path} was written after the job's end: it may have the output of another one."));
         }
         Ok(_) if job.attempts.len() + usize::from(job.token != 0) > 1 => {
@@ -171,7 +171,7 @@ pub async fn copy_with_file(
     }
     let mut rest = std::pin::pin!(rest);
     let is_read = loop {
-        let is_read = tokio::time::timeout(AGAIN, &mut rest).await;
+        let is_read = tokio::time::timeout(POLL_INTERVAL, &mut rest).await;
         if follows {
             // On shared storage a file may show later than the line that names it.
             let _ = tail.pass();
@@ -188,9 +188,9 @@ pub async fn copy_with_file(
 /// Prints a file as it grows.
 struct Tail<'a> {
     path: &'a str,
-    which: Which,
+    which: OutputSelector,
     earliest_ms: i64,
-    printed: &'a Printed,
+    printed: &'a PrintedOffsets,
     printer: Printer,
 }
 
@@ -217,7 +217,7 @@ impl Tail<'_> {
             (None, None, bytes) => facts.len().saturating_sub(bytes),
         };
         file.seek(SeekFrom::Start(offset))?;
-        let (mut new, mut piece) = (file.take(facts.len() - offset), vec![0; PIECE]);
+        let (mut new, mut piece) = (file.take(facts.len() - offset), vec![0; CHUNK_BYTES]);
         loop {
             printed.insert(self.path.to_owned(), offset);
             let length = new.read(&mut piece)?;
@@ -239,7 +239,7 @@ fn last_lines(file: &File, length: u64, lines: u32) -> io::Result<u64> {
     // The last byte belongs to the last line, whatever it is.
     let (mut end, mut left) = (length.saturating_sub(1), lines);
     while end > 0 {
-        let start = end.saturating_sub(PIECE as u64);
+        let start = end.saturating_sub(CHUNK_BYTES as u64);
         let mut piece = vec![0; (end - start) as usize];
         file.read_exact_at(&mut piece, start)?;
         for (at, _) in piece.iter().enumerate().rev().filter(|(_, byte)| **byte == b'\n') {
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn the_last_lines_are_found_from_the_end() {
-        let long = format!("a\n{}\nc\n", "b".repeat(3 * PIECE));
+        let long = format!("a\n{}\nc\n", "b".repeat(3 * CHUNK_BYTES));
         for (text, lines, offset) in
             [("a\nb\n", 1, 2), ("a\nb", 1, 2), ("a\nb\n", 2, 0), ("a\nb\n", 0, 4), ("", 3, 0), (&long, 2, 2)]
         {
@@ -275,10 +275,10 @@ mod tests {
     fn only_files_that_were_asked_for_count() {
         let log = b"ares: its stdout is in /w/17.out\nares: its stderr is in /w/17.err\n";
         let read = |stdout: &str, stderr: &str| {
-            Named::read(log, &v1::Attached { stdout: stdout.into(), stderr: stderr.into(), ..Default::default() })
+            OutputFiles::read(log, &v1::Attached { stdout: stdout.into(), stderr: stderr.into(), ..Default::default() })
         };
-        let both = Named { out: Some("/w/17.out".into()), err: Some("/w/17.err".into()), bytes: log.len() };
+        let both = OutputFiles { out: Some("/w/17.out".into()), err: Some("/w/17.err".into()), bytes: log.len() };
         assert_eq!(read("/w/%j.out", "/w/%j.err"), both);
-        assert_eq!([read("", "/w/%j.err"), read("/v/%j.out", "")], [Named::default(), Named::default()]);
+        assert_eq!([read("", "/w/%j.err"), read("/v/%j.out", "")], [OutputFiles::default(), OutputFiles::default()]);
     }
 }

@@ -12,7 +12,7 @@ use crate::selectors::JobRef;
 
 /// Selects a part of a job's output.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Which {
+pub struct OutputSelector {
     pub rank: u32,
     pub attempt: Option<u32>,
     pub follow: bool,
@@ -34,7 +34,7 @@ pub struct Which {
 }
 
 /// How long an agent that does not answer is asked again, once only its answer is missing.
-const AGENT_PATIENCE: Duration = Duration::from_secs(10);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The agent that has an attempt's output.
 #[derive(Clone)]
@@ -90,7 +90,7 @@ pub fn has_writers(job: &v1::Job) -> bool {
 }
 
 /// Where the output is; `None` if no attempt has started.
-pub async fn source(follower: &Follower, job: &v1::Job, which: Which) -> Result<Option<Source>, Failure> {
+pub async fn source(follower: &Follower, job: &v1::Job, which: OutputSelector) -> Result<Option<Source>, Failure> {
     let of = |token: u64, node: &str, address: String| Source {
         job_id: job.id,
         token,
@@ -126,7 +126,7 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: Which) -> Result<
     }
     let list = async |client: Client| client.list_nodes(named([node])).await;
     let nodes = follower.call(job.id, list).await?.nodes;
-    let machine = called(nodes, node).ok_or_else(|| {
+    let machine = find_node(nodes, node).ok_or_else(|| {
         Failure::new(NOT_FOUND, format!("node {node}, which has the output of job {}, is no longer known", job.id))
             .advise("the output can be read again once the agent of that machine has joined again")
     })?;
@@ -134,7 +134,7 @@ pub async fn source(follower: &Follower, job: &v1::Job, which: Which) -> Result<
 }
 
 /// The machine that has this name, or had it when an attempt ran there.
-pub fn called(nodes: Vec<v1::Node>, name: &str) -> Option<v1::Node> {
+pub fn find_node(nodes: Vec<v1::Node>, name: &str) -> Option<v1::Node> {
     nodes.into_iter().find(|node| node.name == name || node.former_names.iter().any(|former| former == name))
 }
 
@@ -143,8 +143,8 @@ pub fn is_refusal(status: &tonic::Status) -> bool {
     status.code() == Code::PermissionDenied
 }
 
-pub fn patience(client: &Client) -> Duration {
-    AGENT_PATIENCE.min(client.patience.call)
+pub fn agent_timeout(client: &Client) -> Duration {
+    AGENT_TIMEOUT.min(client.patience.call)
 }
 
 /// An agent whose disk hangs takes a call, and then says nothing.
@@ -152,7 +152,7 @@ pub async fn in_time<T>(
     client: &Client,
     answer: impl Future<Output = Result<T, tonic::Status>>,
 ) -> Result<T, tonic::Status> {
-    let answer = tokio::time::timeout(patience(client), answer).await;
+    let answer = tokio::time::timeout(agent_timeout(client), answer).await;
     answer.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the agent took the call and did not answer")))
 }
 

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use gpu_agent::shim::steps::session::COMES_BACK;
+use gpu_agent::shim::steps::session::RECONNECT_TIMEOUT;
 use nix::sys::signal::Signal;
 use proto::v1::agent_steps_client::AgentStepsClient;
 use proto::v1::step_call::What;
@@ -17,28 +17,28 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::logs::{copy, each_attempt};
-use super::source::{Source, Which, check_rank, in_time, is_refusal, patience, source};
+use super::source::{Source, OutputSelector, check_rank, in_time, is_refusal, agent_timeout, source};
 use crate::connect::calls::{known, read_mode};
 use crate::connect::follow::Follower;
 use crate::exit::{CONFLICT, FAILURE, Failure, INTERRUPTED, Outcome, UNAVAILABLE};
 use crate::output;
-use crate::peek::PIECE;
+use crate::peek::MAX_CHUNK_BYTES;
 use crate::terminal::{self, Console, Event};
 use crate::texts::attempts::ended_within;
 
 /// Bytes of input that the command has not taken: no more is read meanwhile.
 const WINDOW: usize = 256 << 10;
 /// Words that wait for the connection.
-const AHEAD: usize = 4;
+const MAX_QUEUED_MESSAGES: usize = 4;
 /// How soon to call again, at first and later; and after how long to ask whether the attempt goes on.
-const AGAIN: Duration = Duration::from_millis(200);
-const SELDOM: Duration = Duration::from_secs(2);
-const DOUBT: Duration = Duration::from_secs(1);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(200);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(2);
+const LIVENESS_CHECK_DELAY: Duration = Duration::from_secs(1);
 /// How long to wait until the other end has heard the last word.
-const PARTS: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a talk ended.
-pub enum Over {
+pub enum SessionEnd {
     /// With the command. Of the job's own the end is empty: the job tells it.
     Ended(StepEnd),
     /// The command goes on. 0 = the job's own.
@@ -51,23 +51,23 @@ pub enum Over {
     Gone { has_begun: bool, why: String },
 }
 
-impl Over {
+impl SessionEnd {
     /// What a command answers that ran or visited a step beside this process of the job.
     pub fn outcome(self, job_id: u64, rank: u32) -> Outcome {
         let code = match self {
-            Over::Ended(StepEnd { exit: Some(exit), .. }) => code_of(exit),
-            Over::Ended(end) => return Err(Failure::new(FAILURE, end.failure)),
-            Over::Left { step, code } => {
+            SessionEnd::Ended(StepEnd { exit: Some(exit), .. }) => code_of(exit),
+            SessionEnd::Ended(end) => return Err(Failure::new(FAILURE, end.failure)),
+            SessionEnd::Left { step, code } => {
                 let step = if step == 0 { String::new() } else { format!(" --step {step}") };
                 let rank = if rank == 0 { String::new() } else { format!(" --rank {rank}") };
                 eprintln!("It goes on: ares attach {job_id}{step}{rank} comes back to it.");
                 code
             }
-            Over::Replaced => {
+            SessionEnd::Replaced => {
                 return Err(Failure::new(CONFLICT, "another ares attach has taken this terminal's place"));
             }
-            Over::Stopped(code) => code,
-            Over::Gone { why, .. } => return Err(Failure::new(FAILURE, why)),
+            SessionEnd::Stopped(code) => code,
+            SessionEnd::Gone { why, .. } => return Err(Failure::new(FAILURE, why)),
         };
         Ok(ExitCode::from(code))
     }
@@ -82,14 +82,14 @@ fn code_of(exit: v1::Exit) -> u8 {
 
 /// What a command answers that ran or visited a step within the attempt with this token. If the attempt's end was that of the
 /// step, it says so.
-pub async fn conclude(follower: &Follower, over: Over, (job_id, token): (u64, u64), rank: u32) -> Outcome {
+pub async fn conclude(follower: &Follower, over: SessionEnd, (job_id, token): (u64, u64), rank: u32) -> Outcome {
     /// The codes after SIGHUP, SIGKILL and SIGTERM, one of which ends a step with its job.
     const ENDED: [u8; 3] = [129, 137, 143];
     match &over {
-        Over::Ended(StepEnd { exit: Some(exit), .. }) if ENDED.contains(&code_of(*exit)) => {
+        SessionEnd::Ended(StepEnd { exit: Some(exit), .. }) if ENDED.contains(&code_of(*exit)) => {
             end_of_attempt(follower, job_id, token).await.iter().for_each(|told| eprintln!("{told}"));
         }
-        Over::Gone { .. } => {
+        SessionEnd::Gone { .. } => {
             if let Some(told) = end_of_attempt(follower, job_id, token).await {
                 return Err(Failure::new(FAILURE, told));
             }
@@ -103,11 +103,11 @@ pub async fn conclude(follower: &Follower, over: Over, (job_id, token): (u64, u6
 async fn end_of_attempt(follower: &Follower, job_id: u64, token: u64) -> Option<String> {
     let began = Instant::now();
     loop {
-        let job = tokio::time::timeout(DOUBT, current(follower, job_id)).await.ok()?.ok()?;
-        if job.token != token || began.elapsed() >= DOUBT {
+        let job = tokio::time::timeout(LIVENESS_CHECK_DELAY, current(follower, job_id)).await.ok()?.ok()?;
+        if job.token != token || began.elapsed() >= LIVENESS_CHECK_DELAY {
             return ended_within(&job, token);
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(INITIAL_RETRY_DELAY).await;
     }
 }
 
@@ -127,7 +127,7 @@ pub async fn running(follower: &Follower, job_id: u64, rank: u32) -> Result<Sour
         return Err(Failure::new(CONFLICT, what).advise(format!("ares logs -f {job_id} prints what it writes")));
     }
     let has_begun = job.token != 0 && job.reason_code != PULLING;
-    let found = if has_begun { source(follower, &job, Which { rank, ..Default::default() }).await? } else { None };
+    let found = if has_begun { source(follower, &job, OutputSelector { rank, ..Default::default() }).await? } else { None };
     found.ok_or_else(|| {
         let (what, advice) = match job.result.is_some() {
             true => ("has ended", format!("ares logs {job_id} prints what it wrote")),
@@ -141,18 +141,18 @@ pub async fn running(follower: &Follower, job_id: u64, rank: u32) -> Result<Sour
 pub async fn on_terminal(
     follower: &Follower,
     job_id: u64,
-    which: Which,
+    which: OutputSelector,
     console: &mut Console,
-) -> Result<Option<Over>, Failure> {
+) -> Result<Option<SessionEnd>, Failure> {
     let mut left = None;
     each_attempt(follower, job_id, which, async |job: &v1::Job, source: Source| {
-        match talk(follower, source.clone(), which.rank, What::Step(0), console).await? {
-            Over::Ended(_) => {}
+        match run_session(follower, source.clone(), which.rank, What::Step(0), console).await? {
+            SessionEnd::Ended(_) => {}
             // It ended before the call.
-            Over::Gone { has_begun: false, .. } => {
+            SessionEnd::Gone { has_begun: false, .. } => {
                 copy(follower, job_id, source, which, job.result.is_some()).await?;
             }
-            Over::Gone { why, .. } => {
+            SessionEnd::Gone { why, .. } => {
                 eprintln!("The last output may be missing here: {why}. ares logs {job_id} has all.")
             }
             over => {
@@ -167,14 +167,14 @@ pub async fn on_terminal(
 }
 
 /// Talks with the command until one of them ends or leaves. The terminal is the user's again after that.
-pub async fn talk(
+pub async fn run_session(
     follower: &Follower,
     source: Source,
     rank: u32,
     what: What,
     console: &mut Console,
-) -> Result<Over, Failure> {
-    let talk = Talk {
+) -> Result<SessionEnd, Failure> {
+    let talk = StepSession {
         follower,
         source,
         rank,
@@ -205,7 +205,7 @@ async fn permit(follower: &Follower, job_id: u64) -> Result<Option<v1::Permit>, 
     Ok(follower.call(job_id, ask).await.map_err(|error| known(error, job_id))?.permit)
 }
 
-struct Talk<'a> {
+struct StepSession<'a> {
     follower: &'a Follower,
     source: Source,
     rank: u32,
@@ -225,22 +225,22 @@ struct Talk<'a> {
     signals: Vec<Signal>,
 }
 
-type Line = (mpsc::Sender<ToStep>, Streaming<FromStep>);
+type StepStream = (mpsc::Sender<ToStep>, Streaming<FromStep>);
 
-impl Talk<'_> {
-    async fn go_on(mut self, console: &mut Console) -> Result<Over, Failure> {
+impl StepSession<'_> {
+    async fn go_on(mut self, console: &mut Console) -> Result<SessionEnd, Failure> {
         let mut heard_at = Instant::now();
         let mut has_new_permit = false;
         loop {
             if self.permit.is_none() && !has_new_permit {
                 match until_stopped(console, permit(self.follower, self.source.job_id)).await {
                     Ok(permit) => self.permit = permit?,
-                    Err(code) => return Ok(Over::Stopped(code)),
+                    Err(code) => return Ok(SessionEnd::Stopped(code)),
                 }
                 has_new_permit = true;
             }
             let failed = match until_stopped(console, self.call()).await {
-                Err(code) => return Ok(Over::Stopped(code)),
+                Err(code) => return Ok(SessionEnd::Stopped(code)),
                 Ok(Err(status)) => status,
                 Ok(Ok(line)) => {
                     let listened = self.listen(console, line).await;
@@ -256,7 +256,7 @@ impl Talk<'_> {
                         // A second call would start a second step.
                         Err(status) if matches!(self.what, What::Start(_)) => {
                             return match status.code() {
-                                Code::NotFound => Ok(Over::Gone { has_begun: false, why: status.message().into() }),
+                                Code::NotFound => Ok(SessionEnd::Gone { has_begun: false, why: status.message().into() }),
                                 _ => Err(self.refused(&status)),
                             };
                         }
@@ -272,14 +272,14 @@ impl Talk<'_> {
             if let Some(over) = self.judge(&failed, heard_at.elapsed()).await? {
                 return Ok(over);
             }
-            let pause = (heard_at.elapsed() / 10).clamp(AGAIN, SELDOM);
+            let pause = (heard_at.elapsed() / 10).clamp(INITIAL_RETRY_DELAY, MAX_RETRY_DELAY);
             if let Err(code) = until_stopped(console, tokio::time::sleep(pause)).await {
-                return Ok(Over::Stopped(code));
+                return Ok(SessionEnd::Stopped(code));
             }
         }
     }
 
-    async fn call(&self) -> Result<Line, Status> {
+    async fn call(&self) -> Result<StepStream, Status> {
         let client = &self.follower.client;
         let transport = client
             .transport_to_agent(&self.source.address)
@@ -291,21 +291,21 @@ impl Talk<'_> {
             what: Some(self.what.clone()),
             seen: self.printed,
         };
-        let (to, words) = mpsc::channel(AHEAD);
+        let (to, words) = mpsc::channel(MAX_QUEUED_MESSAGES);
         let _ = to.try_send(ToStep { call: Some(call), ..Default::default() });
         let mut agent = AgentStepsClient::new(transport);
         Ok((to, in_time(client, agent.talk(ReceiverStream::new(words))).await?.into_inner()))
     }
 
     /// What a failed call means; `None` = call again. `silent`: how long no call has worked.
-    async fn judge(&mut self, failed: &Status, silent: Duration) -> Result<Option<Over>, Failure> {
+    async fn judge(&mut self, failed: &Status, silent: Duration) -> Result<Option<SessionEnd>, Failure> {
         let has_begun = self.has_begun;
-        let gone = |why: &str| Ok(Some(Over::Gone { has_begun, why: why.to_owned() }));
+        let gone = |why: &str| Ok(Some(SessionEnd::Gone { has_begun, why: why.to_owned() }));
         let patience = match &self.what {
-            _ if has_begun => COMES_BACK,
+            _ if has_begun => RECONNECT_TIMEOUT,
             // It runs soon, or its attempt ends.
             What::Step(0) => Duration::MAX,
-            _ => patience(&self.follower.client),
+            _ => agent_timeout(&self.follower.client),
         };
         // An agent may not know yet of an attempt that begins.
         let is_unknown = failed.code() == Code::NotFound;
@@ -316,16 +316,16 @@ impl Talk<'_> {
         if !is_passing || silent >= patience {
             return Err(self.refused(failed));
         }
-        if !is_unknown && silent < DOUBT {
+        if !is_unknown && silent < LIVENESS_CHECK_DELAY {
             return Ok(None);
         }
         // The attempt may be over, and an agent that was started anew may listen at another address.
-        let looked = tokio::time::timeout(DOUBT, current(self.follower, self.source.job_id)).await;
+        let looked = tokio::time::timeout(LIVENESS_CHECK_DELAY, current(self.follower, self.source.job_id)).await;
         let Ok(Ok(job)) = looked else { return Ok(None) };
         if job.token != self.source.token {
             return gone("the job's attempt has ended");
         }
-        let which = Which { rank: self.rank, ..Default::default() };
+        let which = OutputSelector { rank: self.rank, ..Default::default() };
         if let Ok(Some(now)) = source(self.follower, &job, which).await {
             self.source = now;
         }
@@ -347,7 +347,7 @@ impl Talk<'_> {
     }
 
     /// Until the talk is over or cut. `None`: this process is to stop, and then to come back.
-    async fn listen(&mut self, console: &mut Console, (to, mut from): Line) -> Result<Option<Over>, Status> {
+    async fn listen(&mut self, console: &mut Console, (to, mut from): StepStream) -> Result<Option<SessionEnd>, Status> {
         let cut = || Status::unavailable("the connection was cut");
         self.is_open = false;
         self.input.send_again();
@@ -356,14 +356,14 @@ impl Talk<'_> {
                 && let Some(end) = self.end.take()
             {
                 part((to, from), ToStep { seen: self.printed, ..Default::default() }).await;
-                return Ok(Some(Over::Ended(end)));
+                return Ok(Some(SessionEnd::Ended(end)));
             }
             let (has_word, takes_input) = (self.has_word(), self.is_open && self.input.unsent.len() < WINDOW);
             let last = tokio::select! {
                 heard = from.message(), if self.end.is_none() => {
                     let heard = heard?.ok_or_else(cut)?;
                     if heard.taken_over {
-                        return Ok(Some(Over::Replaced));
+                        return Ok(Some(SessionEnd::Replaced));
                     }
                     self.hear(heard, console)?;
                     None
@@ -377,7 +377,7 @@ impl Talk<'_> {
                         self.printed = number;
                         None
                     }
-                    unread => ends(unread.and_then(Result::err).map_or(0, |error| output::unwritten(&error))),
+                    unread => ends(unread.and_then(Result::err).map_or(0, |error| output::write_error_code(&error))),
                 },
                 event = console.next(takes_input) => self.pass_on(event, console),
             };
@@ -395,7 +395,7 @@ impl Talk<'_> {
             console.begin()?;
         }
         if heard.waits {
-            console.tell("Other commands within the job have its GPUs: waiting for them.");
+            console.notify("Other commands within the job have its GPUs: waiting for them.");
         }
         self.input.forget(heard.taken);
         // After a cut some come twice.
@@ -421,7 +421,7 @@ impl Talk<'_> {
     }
 
     /// Returns the last word to the command, and how the talk ends, if it does so by this event.
-    fn pass_on(&mut self, event: Event, console: &Console) -> Option<(ToStep, Option<Over>)> {
+    fn pass_on(&mut self, event: Event, console: &Console) -> Option<(ToStep, Option<SessionEnd>)> {
         let leaves = ToStep { detaches: true, ..Default::default() };
         match event {
             Event::Input(piece) => self.input.add(piece),
@@ -432,7 +432,7 @@ impl Talk<'_> {
             Event::Ends(code) => return ends(code),
             Event::Leaves(code) => {
                 let step = if let What::Step(step) = self.what { step } else { 0 };
-                return Some((leaves, Some(Over::Left { step, code })));
+                return Some((leaves, Some(SessionEnd::Left { step, code })));
             }
             Event::Pauses if !self.is_open => console.pause(),
             Event::Pauses if console.is_terminal => return Some((leaves, None)),
@@ -453,8 +453,8 @@ fn is_cut(status: &Status) -> bool {
 }
 
 /// The command is to end with this process.
-fn ends(code: u8) -> Option<(ToStep, Option<Over>)> {
-    Some((ToStep { ends: true, ..Default::default() }, Some(Over::Stopped(code))))
+fn ends(code: u8) -> Option<(ToStep, Option<SessionEnd>)> {
+    Some((ToStep { ends: true, ..Default::default() }, Some(SessionEnd::Stopped(code))))
 }
 
 /// Waits for an answer, unless this process is to end before: with this code.
@@ -474,12 +474,12 @@ async fn until_stopped<T>(console: &mut Console, answer: impl Future<Output = T>
 }
 
 /// Says the last word, and waits until the other end has it.
-async fn part((to, mut from): Line, last: ToStep) {
+async fn part((to, mut from): StepStream, last: ToStep) {
     let heard = async {
         let _ = to.send(last).await;
         while let Ok(Some(_)) = from.message().await {}
     };
-    let _ = tokio::time::timeout(PARTS, heard).await;
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, heard).await;
 }
 
 /// What was typed or piped, from the first byte on that the command has not taken.
@@ -518,7 +518,7 @@ impl Input {
 
     /// The next piece, and whether none comes after it.
     fn next(&mut self) -> (Vec<u8>, bool) {
-        let until = self.unsent.len().min(self.sent + PIECE);
+        let until = self.unsent.len().min(self.sent + MAX_CHUNK_BYTES);
         let piece = self.unsent[self.sent..until].to_vec();
         self.sent = until;
         self.end_is_sent = self.has_ended && until == self.unsent.len();
@@ -577,7 +577,7 @@ mod tests {
         input.send_again();
         input.forget(10);
         assert_eq!(input.next(), (b"defg".to_vec(), true));
-        input.add(vec![0; 2 * PIECE]);
-        assert_eq!(input.next().0.len(), PIECE);
+        input.add(vec![0; 2 * MAX_CHUNK_BYTES]);
+        assert_eq!(input.next().0.len(), MAX_CHUNK_BYTES);
     }
 }

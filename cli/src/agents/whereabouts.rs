@@ -7,17 +7,17 @@ use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::{Client, v1};
 use serde_json::{Value, json};
 
-use super::source::called;
+use super::source::find_node;
 use crate::connect::calls::named;
 use crate::connect::shown_user;
 use crate::output;
 use crate::words::moment;
 
 /// `ares show` does not wait longer for a silent machine.
-pub const PATIENCE: Duration = Duration::from_secs(1);
+pub const AGENT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the newest attempt's output lies, and how long it is kept.
-pub struct Whereabouts {
+pub struct OutputLocation {
     pub node: String,
     /// `None` if the machine does not answer.
     pub directory: Option<String>,
@@ -29,7 +29,7 @@ pub struct Whereabouts {
     pub left_running: Vec<String>,
 }
 
-impl Whereabouts {
+impl OutputLocation {
     /// A stable format, as that of the job.
     pub fn json(&self) -> Value {
         json!({
@@ -53,7 +53,7 @@ impl Whereabouts {
     }
 }
 
-impl fmt::Display for Whereabouts {
+impl fmt::Display for OutputLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "on {}", self.node)?;
         if let Some(directory) = &self.directory {
@@ -68,14 +68,14 @@ impl fmt::Display for Whereabouts {
 }
 
 /// `None` if there is no output, or if the attempt's machine is no longer known.
-pub async fn whereabouts(client: &Client, job: &v1::Job) -> Option<Whereabouts> {
+pub async fn locate_output(client: &Client, job: &v1::Job) -> Option<OutputLocation> {
     let last = job.attempts.last().filter(|_| job.token == 0);
     let (node, address, token) = match (job.parts.first(), last) {
         (Some(part), None) => (part.node.clone(), Some(part.address.clone()), job.token),
         (_, Some(last)) => {
             let node = last.nodes.first()?.clone();
             let nodes = client.list_nodes(named([&node])).await.ok()?.nodes;
-            match called(nodes, &node) {
+            match find_node(nodes, &node) {
                 Some(machine) => (machine.name, Some(machine.address), last.token),
                 None => (node, None, last.token),
             }
@@ -88,9 +88,9 @@ pub async fn whereabouts(client: &Client, job: &v1::Job) -> Option<Whereabouts> 
         let request = v1::IdentifyRequest { token, permit };
         Some(AgentLogsClient::new(transport).identify(request).await.ok()?.into_inner())
     };
-    let agent = tokio::time::timeout(PATIENCE, asked).await.ok().flatten().unwrap_or_default();
+    let agent = tokio::time::timeout(AGENT_TIMEOUT, asked).await.ok().flatten().unwrap_or_default();
     let keep_ms = Some(i64::try_from(agent.keep_output_ms).unwrap_or(i64::MAX)).filter(|keep_ms| *keep_ms != 0);
-    Some(Whereabouts {
+    Some(OutputLocation {
         node,
         left_running: agent.left_running,
         directory: Some(agent.output_dir).filter(|dir| !dir.is_empty()).map(|dir| format!("{dir}/{token}")),

@@ -12,10 +12,10 @@ use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::service::{Reload, Systemd, former};
 use crate::signals::{Signals, outlive_log_rotation};
 use crate::values::{duration_ms, size_mib};
-use gpu_agent::Left;
-use gpu_agent::agent::containers::{Kind, Programs};
-use gpu_agent::agent::declared::{Declared, check_links};
-use gpu_agent::agent::{Hold, admission, checks, rights};
+use gpu_agent::ExitReason;
+use gpu_agent::agent::containers::{RuntimeKind, RuntimeChoice};
+use gpu_agent::agent::declared::{DeviceDeclaration, check_links};
+use gpu_agent::agent::{ContainmentChoice, admission, checks, rights};
 use gpu_agent::discovery;
 use proto::Secret;
 use trust::AllowedAccounts;
@@ -58,7 +58,7 @@ pub struct Args {
     /// numbers of theirs in the variable. With count=2 or more, an n in curly braces stands for each one's number in the file's name.
     /// linked=0-1,linked=2+4 names groups of linked ones, of which jobs get theirs. In the file of settings each is a table, `[[device]]`
     #[arg(long = "device", value_name = "type=TYPE,...")]
-    devices: Vec<Declared>,
+    devices: Vec<DeviceDeclaration>,
     /// Run all jobs as this user (the agent must be root) [default: in a secure cluster each job runs as its own user]
     #[arg(long, value_name = "USER")]
     run_as: Option<String>,
@@ -103,7 +103,7 @@ pub struct Args {
 }
 
 /// What the texts of some options mean.
-struct Values {
+struct ParsedOptions {
     labels: BTreeMap<String, String>,
     keep_output: Duration,
     /// In MiB; 0 = all.
@@ -114,9 +114,9 @@ struct Values {
 }
 
 impl Args {
-    fn values(&self) -> Result<Values, Failure> {
+    fn values(&self) -> Result<ParsedOptions, Failure> {
         self.links()?;
-        Ok(Values {
+        Ok(ParsedOptions {
             labels: self.labels()?,
             keep_output: self.keep_output()?,
             output_limit: self.output_limit()?,
@@ -131,7 +131,7 @@ impl Args {
             _ => Err(Failure::usage(format!("--label {label:?} has no value; write NAME=VALUE"))),
         });
         let labels: BTreeMap<String, String> = labels.collect::<Result<_, _>>()?;
-        match raft_node::are_labels(&labels) {
+        match raft_node::are_valid_labels(&labels) {
             true => Ok(labels),
             false => Err(Failure::usage("--label: a machine has at most 32 labels, of at most 128 bytes")),
         }
@@ -166,7 +166,7 @@ impl Args {
     }
 
     /// All mistakes that show without a start, each with the name of its option.
-    pub fn mistakes(&self, global: &Global) -> Vec<Failure> {
+    pub fn validate(&self, global: &Global) -> Vec<Failure> {
         let wrong = |option: &str, error: &dyn std::fmt::Display| match error.to_string() {
             told if told.starts_with("--") => Failure::usage(told),
             told => Failure::usage(told).about(option),
@@ -202,30 +202,30 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let began = Instant::now();
     let (left, former) = serve(args, global).map_err(|failure| former::go_back(failure, began.elapsed()))?;
     match left {
-        Left::Stopped if former.is_none() => Ok(ExitCode::SUCCESS),
-        Left::Superseded(reason) => Err(Failure::new(CONFLICT, format!("this agent was superseded: {reason}"))
+        ExitReason::Stopped if former.is_none() => Ok(ExitCode::SUCCESS),
+        ExitReason::Superseded(reason) => Err(Failure::new(CONFLICT, format!("this agent was superseded: {reason}"))
             .advise("its jobs go on; another agent with this directory's identity has taken over")),
-        Left::Stopped | Left::Renamed | Left::Readmitted => {
-            Err(start_again(std::env::args_os().skip(1), &former::ways(former.as_deref())))
+        ExitReason::Stopped | ExitReason::Renamed | ExitReason::Readmitted => {
+            Err(start_again(std::env::args_os().skip(1), &former::restart_variables(former.as_deref())))
         }
     }
 }
 
 /// Runs the agent until it leaves. Also returns where its former settings are, if it left for new ones.
-fn serve(args: Args, global: Global) -> Result<(Left, Option<PathBuf>), Failure> {
-    let Values { labels, keep_output, output_limit, keep_images, image_space } = args.values()?;
+fn serve(args: Args, global: Global) -> Result<(ExitReason, Option<PathBuf>), Failure> {
+    let ParsedOptions { labels, keep_output, output_limit, keep_images, image_space } = args.values()?;
     let containers = match args.containers.as_str() {
-        "auto" => Programs::Any,
-        word => Kind::ALL.into_iter().find(|kind| kind.word() == word).map_or(Programs::None, Programs::Only),
+        "auto" => RuntimeChoice::Any,
+        word => RuntimeKind::ALL.into_iter().find(|kind| kind.as_str() == word).map_or(RuntimeChoice::None, RuntimeChoice::Only),
     };
     let hold = args.containment.map(|kind| match kind.as_str() {
-        "pidns" => Hold::PidNamespace,
-        "cgroup" => Hold::Cgroup,
-        _ => Hold::Weak,
+        "pidns" => ContainmentChoice::PidNamespace,
+        "cgroup" => ContainmentChoice::Cgroup,
+        _ => ContainmentChoice::Weak,
     });
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let (dir, has_file) = (args.dir.clone(), args.config.is_some());
-    let (ca, admission) = (daemons_ca()?, admission::kept(&dir).map_err(|error| agent_failure(error, &dir))?);
+    let (ca, admission) = (daemons_ca()?, admission::load(&dir).map_err(|error| agent_failure(error, &dir))?);
     let servers = match &admission {
         Some(admission) if global.server.is_empty() => admission.servers.clone(),
         _ => servers(&global)?,

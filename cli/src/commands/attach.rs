@@ -7,14 +7,14 @@ use proto::v1;
 use proto::v1::step_call::What;
 
 use crate::Global;
-use crate::agents::steps::{Over, conclude, current, running, talk};
+use crate::agents::steps::{SessionEnd, conclude, current, running, run_session};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome, of_job};
 use crate::selectors::JobRef;
 use crate::signals::Signals;
 use crate::terminal::{self, Console};
-use crate::texts::end::tell;
+use crate::texts::end::report_job_end;
 
 /// For a job of `ares run --pty`, and for commands of `ares exec --pty` within any job. What was written last is shown again. The
 /// terminal goes to the newest caller; Ctrl-] three times gives it back, and the command goes on, as it does if this terminal closes.
@@ -40,11 +40,11 @@ pub fn run(args: Args, global: Global) -> Outcome {
         let source = running(&follower, job_id, rank).await?;
         let token = source.token;
         let mut console = Console::visiting(Signals::with_terminal()?);
-        match talk(&follower, source, rank, What::Step(step), &mut console).await? {
-            Over::Ended(_) if step == 0 => {
+        match run_session(&follower, source, rank, What::Step(step), &mut console).await? {
+            SessionEnd::Ended(_) if step == 0 => {
                 let mut signals = Signals::with_terminal()?;
                 tokio::select! {
-                    job = ended(&follower, job_id, token) => Ok(told(&job?)),
+                    job = ended(&follower, job_id, token) => Ok(report_end(&job?)),
                     code = signals.next() => Ok(ExitCode::from(code)),
                 }
             }
@@ -64,11 +64,11 @@ async fn ended(follower: &Follower, job_id: u64, token: u64) -> Result<v1::Job, 
     }
 }
 
-fn told(job: &v1::Job) -> ExitCode {
+fn report_end(job: &v1::Job) -> ExitCode {
     if job.result.is_none() {
         eprintln!("This attempt has ended, and job {id} starts again: ares attach {id} follows it there.", id = job.id);
         return ExitCode::SUCCESS;
     }
-    tell(job);
+    report_job_end(job);
     ExitCode::from(of_job(job))
 }

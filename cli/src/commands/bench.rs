@@ -13,7 +13,7 @@ use crate::Global;
 use crate::connect::calls::cancel;
 use crate::connect::{address, client, known_to, runtime, servers, users_ca};
 use crate::exit::{FAILURE, Failure, Outcome, UNAVAILABLE};
-use crate::last_words::LastWords;
+use crate::last_words::InterruptMessage;
 use crate::many;
 use crate::output::{self, Format};
 use crate::selectors::each_page;
@@ -78,7 +78,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         Verb::Submit { servers, clients, seconds, bytes, batch, jobs, live, no_check } => {
             let share = live.map(|live| live / clients.max(1));
-            submit(&global, &servers, Demand { clients, seconds, bytes, batch: batch.into(), jobs, share }, no_check)
+            submit(&global, &servers, LoadParameters { clients, seconds, bytes, batch: batch.into(), jobs, share }, no_check)
         }
         Verb::Start { jobs } => start(&global, jobs),
         Verb::Clean => clean(&global),
@@ -98,7 +98,7 @@ async fn warn_if_unoptimised(client: &Client) -> Result<(), Failure> {
 }
 
 /// The parameters of the load.
-struct Demand {
+struct LoadParameters {
     clients: usize,
     seconds: u64,
     /// Length of each job's command.
@@ -111,7 +111,7 @@ struct Demand {
     share: Option<usize>,
 }
 
-fn submit(global: &Global, named: &[String], demand: Demand, no_check: bool) -> Outcome {
+fn submit(global: &Global, named: &[String], demand: LoadParameters, no_check: bool) -> Outcome {
     let named = match named.is_empty() {
         true => servers(global)?,
         false => named.iter().map(|server| address(server)).collect::<Result<_, _>>()?,
@@ -125,11 +125,11 @@ fn submit(global: &Global, named: &[String], demand: Demand, no_check: bool) -> 
             demand.clients
         )));
     }
-    let _words = LastWords::are(LEFT);
+    let _words = InterruptMessage::install(LEFT);
     runtime()?.block_on(async {
         let load = submit_load(global, &named, &demand).await?;
         let mut report = load.report(&demand);
-        let mut checked = Checked::default();
+        let mut checked = Verification::default();
         if !no_check {
             checked = check(global, &named, &load.acknowledged).await?;
             report["missing"] = json!(checked.missing);
@@ -201,7 +201,7 @@ struct Load {
 }
 
 impl Load {
-    fn report(&self, demand: &Demand) -> Value {
+    fn report(&self, demand: &LoadParameters) -> Value {
         let ms = |quantile: f64| self.latency_us.value_at_quantile(quantile) as f64 / 1_000.0;
         let seconds = self.took.as_secs_f64();
         let mut report = json!({
@@ -240,7 +240,7 @@ fn print(report: &Value) {
     }
 }
 
-async fn submit_load(global: &Global, servers: &[String], demand: &Demand) -> Result<Load, Failure> {
+async fn submit_load(global: &Global, servers: &[String], demand: &LoadParameters) -> Result<Load, Failure> {
     let clients = demand.clients;
     let request = v1::SubmitJobRequest::new(job(demand.bytes), USER);
     let connections = clients.div_ceil(CLIENTS_PER_CONNECTION);
@@ -376,15 +376,15 @@ impl Worker {
 }
 
 #[derive(Default)]
-struct Checked {
+struct Verification {
     /// How many acknowledged jobs are missing from each replica's own read.
     missing: BTreeMap<String, usize>,
     /// The replicas that could not be read.
     unread: Vec<(String, Failure)>,
 }
 
-async fn check(global: &Global, servers: &[String], acknowledged: &[Acknowledged]) -> Result<Checked, Failure> {
-    let mut checked = Checked::default();
+async fn check(global: &Global, servers: &[String], acknowledged: &[Acknowledged]) -> Result<Verification, Failure> {
+    let mut checked = Verification::default();
     for server in servers {
         let client = fresh_client(global, std::slice::from_ref(server))?;
         match all_jobs(&client).await {

@@ -13,7 +13,7 @@ use crate::connect::{client, runtime};
 use crate::exit::{CONFLICT, FAILURE, Failure, Outcome};
 use crate::output::{self, Format};
 use crate::selectors::{Jobs, Target, each_page};
-use crate::slurm::step::{Whom, reached, sender};
+use crate::slurm::step::{SignalTarget, reached, sender};
 use crate::words::{signal_name, signal_number};
 
 #[derive(Debug, clap::Args)]
@@ -98,7 +98,7 @@ async fn running(client: &Client, target: Target) -> Result<Vec<v1::Job>, Failur
 fn send(job: &v1::Job, (number, signal): (u32, &str), global: &Global) -> Result<u64, Failure> {
     let (name, mut processes) = (label(job), 0);
     for part in &job.parts {
-        let mut sender = sender(job.id, part.first_rank, number, Whom::Catching)?;
+        let mut sender = sender(job.id, part.first_rank, number, SignalTarget::Catching)?;
         sender.envs((!global.server.is_empty()).then(|| ("ARES_SERVER", global.server.join(","))));
         processes += reached(sender.env("ARES_CLUSTER", &global.cluster_id)).map_err(|why| {
             Failure::new(FAILURE, format!("{signal} may not have reached job {name} on {}: {why}", part.node))

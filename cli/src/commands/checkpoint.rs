@@ -56,7 +56,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let own = std::env::var_os(ATTEMPT_DIR).map(PathBuf::from);
     let is_own = own.as_ref().is_some_and(|own| is_below(Path::new(&path), own));
     check_checkpoint_path(&path).map_err(|rejection| refused(rejection.code.name(), rejection.detail))?;
-    let log = own.filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::of(&dir));
+    let log = own.filter(|_| variable("ARES_LEASE") == Some(token)).map(|dir| CheckpointLog::in_dir(&dir));
     match log {
         Some(log) if log.record(&Checkpoint::new(path.clone(), step)).is_ok() => {
             let timeout = global.timeout.map_or(REPLICATION_TIMEOUT, Duration::from_secs);

@@ -81,7 +81,7 @@ fn judge(file: Option<PathBuf>) -> Outcome {
     }
     let mut code = ExitCode::SUCCESS;
     for (service, path) in files {
-        match service.judge(&path) {
+        match service.validate(&path) {
             Ok(remarks) => {
                 println!("{}: ares {} takes it", path.display(), service.verb());
                 remarks.iter().for_each(|remark| eprintln!("{}: {remark}.", path.display()));

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use gpu_agent::agent::containers::Programs;
+use gpu_agent::agent::containers::RuntimeChoice;
 use proto::{Client, Identity, v1};
 use raft_node::server::{self, Access, Mode, Options, Running};
 use tokio::task::JoinHandle;
@@ -54,11 +54,11 @@ impl Args {
 }
 
 /// How long the agent has to register with the replica.
-const READY: Duration = Duration::from_secs(20);
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Why a job with an image waits that no machine can run.
 const NO_CONTAINERS: &str = "NO_CONTAINERS";
 /// How long jobs have to end before their temporary directory is removed.
-const JOBS_END: Duration = Duration::from_secs(40);
+const JOB_EXIT_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let spec = if args.job.has_command() { Some(args.job.spec(0, Some(Start::Here))?) } else { None };
@@ -189,7 +189,7 @@ struct Dev {
     running: Running,
     client: Client,
     stop_agent: tokio::sync::oneshot::Sender<()>,
-    agent: JoinHandle<Result<gpu_agent::Left, gpu_agent::Error>>,
+    agent: JoinHandle<Result<gpu_agent::ExitReason, gpu_agent::Error>>,
 }
 
 impl Dev {
@@ -229,7 +229,7 @@ impl Dev {
             awake: true,
             // Those of the site are for its GPU machines.
             checks: dir.join("check.d"),
-            containers: if args.is_daemon() || args.job.has_image() { Programs::Any } else { Programs::None },
+            containers: if args.is_daemon() || args.job.has_image() { RuntimeChoice::Any } else { RuntimeChoice::None },
             ..gpu_agent::Options::new(servers.clone(), dir.join("agent"))
         };
         let (stop_agent, stopped) = tokio::sync::oneshot::channel::<()>();
@@ -244,7 +244,7 @@ impl Dev {
 
     /// Waits until the agent is a node of the cluster.
     async fn until_ready(&mut self) -> Result<(), Failure> {
-        let deadline = tokio::time::Instant::now() + READY;
+        let deadline = tokio::time::Instant::now() + REGISTER_TIMEOUT;
         loop {
             if self.agent.is_finished() {
                 let (code, why) = match (&mut self.agent).await {
@@ -259,7 +259,7 @@ impl Dev {
                 return Ok(());
             }
             if tokio::time::Instant::now() > deadline {
-                return Err(Failure::new(UNAVAILABLE, format!("the agent did not join within {} s", READY.as_secs())));
+                return Err(Failure::new(UNAVAILABLE, format!("the agent did not join within {} s", REGISTER_TIMEOUT.as_secs())));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -286,7 +286,7 @@ impl Dev {
 
     /// What would become of the job. With an image it waits until the agent has tried the machine's programs for containers.
     async fn preview(&self, spec: &v1::JobSpec) -> Result<v1::Why, proto::Error> {
-        let deadline = tokio::time::Instant::now() + READY;
+        let deadline = tokio::time::Instant::now() + REGISTER_TIMEOUT;
         loop {
             let request = v1::SubmitJobRequest::new(spec.clone(), user());
             let why = self.client.preview_job(request).await?;
@@ -367,10 +367,10 @@ impl Dev {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        match tokio::time::timeout(JOBS_END, ending).await {
+        match tokio::time::timeout(JOB_EXIT_TIMEOUT, ending).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => eprintln!("Jobs may still run: {error}."),
-            Err(_) => eprintln!("Jobs did not end within {} s.", JOBS_END.as_secs()),
+            Err(_) => eprintln!("Jobs did not end within {} s.", JOB_EXIT_TIMEOUT.as_secs()),
         }
     }
 

@@ -6,7 +6,7 @@ use proto::v1::StepStart;
 use proto::v1::step_call::What;
 
 use crate::Global;
-use crate::agents::steps::{conclude, running, talk};
+use crate::agents::steps::{conclude, running, run_session};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
@@ -68,7 +68,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         let attempt = (job_id, source.token);
         let mut console = Console::new(pty, Some(Signals::unless_nohup()?));
         console.stands_in = std::env::var_os(STANDS_IN).is_some();
-        let over = talk(&follower, source, rank, What::Start(start), &mut console).await?;
+        let over = run_session(&follower, source, rank, What::Start(start), &mut console).await?;
         if console.stands_in {
             // srun tells how its tasks have ended.
             return over.outcome(job_id, rank);

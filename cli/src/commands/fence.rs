@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use gpu_agent::fenced_files::{Error, Held, Target, remove};
+use gpu_agent::fenced_files::{Error, TargetLock, Target, remove};
 use gpu_agent::huge_pages;
 use serde_json::json;
 
@@ -96,7 +96,7 @@ impl Fence {
         Ok(Target::at(&self.path)?)
     }
 
-    fn admit(&self) -> Result<Held, Failure> {
+    fn admit(&self) -> Result<TargetLock, Failure> {
         let wait = self.wait.as_deref().map(|text| duration_ms("--wait", text)).transpose()?;
         Ok(self.target()?.admit(self.token, wait.map(Duration::from_millis))?)
     }

@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 
 use crate::Global;
 use crate::agents::files::{open, refused};
-use crate::agents::source::{Source, Which, check_rank, readable, source};
+use crate::agents::source::{Source, OutputSelector, check_rank, readable, source};
 use crate::connect::calls::known;
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
@@ -67,7 +67,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             return Err(of_array(job_id, array, &args.paths));
         }
         check_rank(&job, args.rank)?;
-        let which = Which { rank: args.rank, attempt: args.attempt, ..Default::default() };
+        let which = OutputSelector { rank: args.rank, attempt: args.attempt, ..Default::default() };
         let Some(source) = source(&follower, &job, which).await? else {
             return Err(Failure::new(
                 NOT_FOUND,
@@ -135,9 +135,9 @@ fn link(piece: &v1::FilePiece) -> Option<String> {
 
 /// The remark on links that are not copied.
 fn without(links: &[String]) -> Option<String> {
-    const SHOWN: usize = 10;
-    let names = links.iter().take(SHOWN).map(|link| output::visible(link)).collect::<Vec<_>>().join(", ");
-    let more = links.len().saturating_sub(SHOWN);
+    const MAX_SHOWN: usize = 10;
+    let names = links.iter().take(MAX_SHOWN).map(|link| output::visible(link)).collect::<Vec<_>>().join(", ");
+    let more = links.len().saturating_sub(MAX_SHOWN);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     (!links.is_empty())
         .then(|| format!("Left out, as links to a directory or to a place outside the job's own: {names}{more}."))
@@ -148,13 +148,13 @@ async fn copy(client: &Client, source: &Source, path: &Path, to: &Path, force: b
     let mut pieces = open(client, source, path, false).await?;
     // `ckpt/model.pt` is copied to `model.pt`, and `out/ckpt` to the directory `ckpt`.
     let above = path.parent().unwrap_or(Path::new("")).to_owned();
-    let mut coming: Option<Coming> = None;
+    let mut coming: Option<PartialFile> = None;
     let (mut copied, mut progress) = (0, Progress::new());
     let mut left_out = Vec::new();
     while let Some(piece) = pieces.message().await.map_err(|status| refused(source, status))? {
         left_out.extend(link(&piece));
         if let Some(file) = piece.file {
-            coming = Some(Coming::begin(file, &above, to, force)?);
+            coming = Some(PartialFile::begin(file, &above, to, force)?);
         }
         let Some(file) = &mut coming else { continue };
         file.temporary.write_all(&piece.data).map_err(|error| unwritten(&file.path, &error))?;
@@ -177,7 +177,7 @@ async fn copy(client: &Client, source: &Source, path: &Path, to: &Path, force: b
 }
 
 /// A file in transfer. It gets its name once it is complete.
-struct Coming {
+struct PartialFile {
     path: PathBuf,
     temporary: NamedTempFile,
     left: v1::LeftFile,
@@ -185,7 +185,7 @@ struct Coming {
     bytes: u64,
 }
 
-impl Coming {
+impl PartialFile {
     fn begin(left: v1::LeftFile, above: &Path, to: &Path, force: bool) -> Result<Self, Failure> {
         let path = place(to, above, Path::new(OsStr::from_bytes(&left.path)))?;
         if !force && path.symlink_metadata().is_ok() {
@@ -347,7 +347,7 @@ mod tests {
     fn a_file_is_replaced_only_by_force_and_never_by_half() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("model.pt");
-        let begin = |force| Coming::begin(left(), Path::new(""), dir.path(), force);
+        let begin = |force| PartialFile::begin(left(), Path::new(""), dir.path(), force);
         fn left() -> v1::LeftFile {
             v1::LeftFile { path: "model.pt".into(), executable: true, modified_unix_ms: 1_000, ..Default::default() }
         }
@@ -370,7 +370,7 @@ mod tests {
     fn a_copy_is_never_setuid_or_setgid() {
         let dir = tempfile::tempdir().unwrap();
         let left = v1::LeftFile { path: "tool".into(), mode: Some(0o7750), ..Default::default() };
-        let path = Coming::begin(left, Path::new(""), dir.path(), false).unwrap().finish(false).unwrap();
+        let path = PartialFile::begin(left, Path::new(""), dir.path(), false).unwrap().finish(false).unwrap();
         assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o7777, 0o750);
     }
 }

@@ -15,7 +15,7 @@ use proto::reason::{LOGIN_NEEDED, ROLE_NEEDED};
 use proto::{Client, Identity, Members, Patience, v1};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
-use trust::{ACCOUNT_MS, AccessToken, Ca, Holder, Key, Pass, accounts, is_lasting};
+use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Ca, Holder, Key, Pass, accounts, is_permanent_error};
 
 use crate::Global;
 use crate::connect::calls::read_mode;
@@ -26,12 +26,12 @@ use crate::exit::{FAILURE, Failure, Outcome};
 use crate::signals::{Signals, outlive_log_rotation};
 
 /// How long the machine's directory of accounts has to answer.
-const ACCOUNTS: Duration = Duration::from_secs(5);
-const PATIENCE: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
+const ACCOUNT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUTS: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
 /// Time between two looks at the cluster's clock and members, and at what it makes of a pass.
-const LOOKS: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// The same while no replica answers.
-const TRIES: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// For whom the gate signs a pass of its own, to see whether the cluster takes it.
 const NO_PERSON: &str = "nobody";
 
@@ -68,11 +68,11 @@ pub fn run(args: Args, _: Global) -> Outcome {
     let (ca, key) = kept.key(&dir)?;
     let (servers, identity) = (kept.servers.clone(), Identity::default().trusting(tls(Some(ca))?));
     let keep = Box::new(move |members: &Members| {
-        if let Err(error) = kept.note(&members.servers, &dir) {
+        if let Err(error) = kept.save_servers(&members.servers, &dir) {
             tracing::warn!(%error, "the cluster's replicas were not noted for the next start");
         }
     });
-    let client = Client::following(servers, identity.clone(), None, keep).with_patience(PATIENCE);
+    let client = Client::following(servers, identity.clone(), None, keep).with_patience(CALL_TIMEOUTS);
     let gate = Arc::new(Gate { ca, key, identity, client, time: ClusterTime::default() });
     runtime()?.block_on(async {
         let mut signals = Signals::listen()?;
@@ -108,18 +108,18 @@ fn listen(socket: &Path) -> io::Result<UnixListener> {
 
 /// What the cluster makes of the machine's passes.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
+enum PassStatus {
     Believed,
     /// The machine was shut out, or the cluster has another CA.
     Refused,
     Unknown,
 }
 
-impl Standing {
+impl PassStatus {
     fn of(tried: &Result<(), proto::Error>) -> Self {
         match tried {
             Ok(()) => Self::Believed,
-            Err(error) if error.reason() == LOGIN_NEEDED.name || is_lasting(&error.to_string()) => Self::Refused,
+            Err(error) if error.reason() == LOGIN_NEEDED.name || is_permanent_error(&error.to_string()) => Self::Refused,
             Err(_) => Self::Unknown,
         }
     }
@@ -137,7 +137,7 @@ struct Gate {
 impl Gate {
     async fn hear(&self) -> Result<(), proto::Error> {
         let status = self.client.status(v1::StatusRequest {}).await?;
-        self.time.hear(status.now_unix_ms);
+        self.time.update(status.now_unix_ms);
         Ok(())
     }
 
@@ -146,7 +146,7 @@ impl Gate {
         self.hear().await?;
         let signed = self.time.now_ms().and_then(|now_ms| self.sign(NO_PERSON, now_ms).ok());
         let Some(pass) = signed else { return Ok(()) };
-        let client = Client::new(self.client.members(), self.identity.clone().holding(&pass)).with_patience(PATIENCE);
+        let client = Client::new(self.client.members(), self.identity.clone().holding(&pass)).with_patience(CALL_TIMEOUTS);
         match client.list_people(v1::ListPeopleRequest { read: read_mode(true) }).await {
             Err(error) if error.reason() != ROLE_NEEDED.name => Err(error),
             _ => Ok(()),
@@ -158,11 +158,11 @@ impl Gate {
         let mut known = None;
         loop {
             let tried = self.try_pass().await;
-            let standing = Standing::of(&tried);
+            let standing = PassStatus::of(&tried);
             if known.replace(standing) != Some(standing) {
                 tell(&socket, standing, tried.err());
             }
-            tokio::time::sleep(if standing == Standing::Unknown { TRIES } else { LOOKS }).await;
+            tokio::time::sleep(if standing == PassStatus::Unknown { RETRY_INTERVAL } else { POLL_INTERVAL }).await;
         }
     }
 
@@ -172,7 +172,7 @@ impl Gate {
                 Ok((caller, _)) => drop(tokio::spawn(self.clone().answer(caller))),
                 Err(error) => {
                     tracing::warn!(%error, "a connection was not taken");
-                    tokio::time::sleep(TRIES).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
@@ -189,7 +189,7 @@ impl Gate {
     /// A pass for the account that opened the connection, or why there is none.
     async fn pass(&self, caller: &UnixStream) -> Result<String, String> {
         let uid = caller.peer_cred().map_err(|error| error.to_string())?.uid();
-        let looked = tokio::time::timeout(ACCOUNTS, tokio::task::spawn_blocking(move || accounts::named(uid))).await;
+        let looked = tokio::time::timeout(ACCOUNT_LOOKUP_TIMEOUT, tokio::task::spawn_blocking(move || accounts::account_by_uid(uid))).await;
         let account = looked.ok().and_then(Result::ok).flatten();
         let account = account.ok_or_else(|| format!("this machine does not tell which account has the uid {uid}"))?;
         if uid == 0 || account.is_system {
@@ -204,23 +204,23 @@ impl Gate {
     }
 
     fn sign(&self, name: &str, now_ms: i64) -> Result<AccessToken, String> {
-        let holder = Holder::Account { name: name.to_owned(), ends_unix_ms: now_ms.saturating_add(ACCOUNT_MS) };
+        let holder = Holder::Account { name: name.to_owned(), ends_unix_ms: now_ms.saturating_add(ACCOUNT_PASS_TTL_MS) };
         Pass::sign(self.ca, &self.key, &holder).map_err(|error| error.to_string())
     }
 }
 
-fn tell(socket: &Path, standing: Standing, error: Option<proto::Error>) {
+fn tell(socket: &Path, standing: PassStatus, error: Option<proto::Error>) {
     let error = error.map(|error| error.to_string()).unwrap_or_default();
     match standing {
-        Standing::Believed => {
+        PassStatus::Believed => {
             tracing::info!(socket = %socket.display(), "the accounts of this machine get passes here");
         }
-        Standing::Refused => tracing::error!(
+        PassStatus::Refused => tracing::error!(
             %error,
             "the cluster refuses all users of this machine: type ares invite --login on a replica's machine, and here the \
              command that it prints"
         ),
-        Standing::Unknown => tracing::warn!(%error, "no replica answers"),
+        PassStatus::Unknown => tracing::warn!(%error, "no replica answers"),
     }
 }
 
@@ -234,12 +234,12 @@ mod tests {
     fn a_machine_that_was_shut_out_is_no_silent_cluster() {
         let refused = |reason| Error::from(Failure::from(proto::error::refusal(reason, "it was shut out")));
         for (error, standing) in [
-            (refused(LOGIN_NEEDED), Standing::Refused),
-            (refused(proto::reason::NO_QUORUM), Standing::Unknown),
-            (Error::Unreachable(trust::PLAINTEXT.to_owned()), Standing::Refused),
-            (Error::Unreachable("timed out".to_owned()), Standing::Unknown),
+            (refused(LOGIN_NEEDED), PassStatus::Refused),
+            (refused(proto::reason::NO_QUORUM), PassStatus::Unknown),
+            (Error::Unreachable(trust::PLAINTEXT.to_owned()), PassStatus::Refused),
+            (Error::Unreachable("timed out".to_owned()), PassStatus::Unknown),
         ] {
-            assert!(Standing::of(&Err(error)) == standing);
+            assert!(PassStatus::of(&Err(error)) == standing);
         }
     }
 }

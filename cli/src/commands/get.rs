@@ -33,7 +33,7 @@ pub struct Args {
 }
 
 /// Keys per request.
-const PAGE: u32 = 1_000;
+const PAGE_SIZE: u32 = 1_000;
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let client = client(&global)?;
@@ -46,7 +46,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 prefix: args.prefix,
                 keys_only: args.keys_only,
                 read: read_mode(args.stale),
-                limit: left.min(PAGE),
+                limit: left.min(PAGE_SIZE),
                 after: kvs.last().map(|kv| kv.key.clone()).unwrap_or_default(),
             };
             let reply = client.get(request).await?;

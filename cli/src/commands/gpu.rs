@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use gpu_agent::agent::conditions::Conditions;
+use gpu_agent::agent::conditions::GpuMonitor;
 use gpu_agent::discovery::machine::Gpu;
 use gpu_agent::discovery::{BackendError, GpuBackend};
 use proto::v1;
@@ -130,9 +130,9 @@ fn test(args: &TestArgs, format: Format) -> Outcome {
 /// A row for each GPU, and whether all are sound.
 fn judge(backend: &dyn GpuBackend, gpus: &[Gpu]) -> Result<(Vec<Row>, bool), BackendError> {
     let (readings, used) = (backend.vitals()?, backend.occupancy()?);
-    let conditions = Conditions::default();
-    conditions.see(Ok(readings.clone()));
-    let faults = conditions.faults();
+    let conditions = GpuMonitor::default();
+    conditions.observe(Ok(readings.clone()));
+    let faults = conditions.take_faults();
     let uuids: Vec<String> = gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
     let tested = backend.test(&uuids, &["/proc/self/exe", "shim"].map(OsString::from));
     let failed = tested.as_deref().unwrap_or_default();
@@ -142,7 +142,7 @@ fn judge(backend: &dyn GpuBackend, gpus: &[Gpu]) -> Result<(Vec<Row>, bool), Bac
     let health = |uuid: &String| {
         let failed = failed.iter().find(|(gpu, _)| gpu == uuid).map(|(_, why)| why.clone());
         let fault = faults.iter().find(|fault| fault.gpu_uuid == *uuid);
-        failed.or_else(|| fault.map(|fault| fault.judgement.meaning.to_owned())).or_else(|| conditions.why(uuid))
+        failed.or_else(|| fault.map(|fault| fault.judgement.meaning.to_owned())).or_else(|| conditions.unavailable_reason(uuid))
     };
     let row = |gpu: &Gpu| {
         let vitals = readings.iter().find(|reading| reading.gpu_uuid == gpu.uuid).map(|reading| reading.vitals);

@@ -22,7 +22,7 @@ pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
     #[command(flatten)]
-    list: list::Wanted,
+    list: list::HistoryQuery,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -40,7 +40,7 @@ enum Verb {
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.verb {
         None => list::run(&args.list, &global),
-        Some(Verb::Export { .. }) if args.list != list::Wanted::default() => {
+        Some(Verb::Export { .. }) if args.list != list::HistoryQuery::default() => {
             Err(Failure::usage("ares history export writes all events, and chooses among no jobs")
                 .advise("write ares history export FILE, or leave export out"))
         }

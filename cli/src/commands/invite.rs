@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use proto::{Secret, v1};
 use serde_json::json;
-use trust::{Ca, Invitation, Role, draw_secret};
+use trust::{Ca, Invitation, Role, generate_secret};
 
 use crate::connect::{client_of, reachable, runtime, users_ca};
 use crate::exit::{FAILURE, Failure, Outcome};
@@ -52,10 +52,10 @@ pub fn run(args: Args, mut global: Global) -> Outcome {
         (_, true) => None,
         _ => Some(Role::Agent),
     };
-    let secret = draw_secret().map_err(|error| failed(&error))?;
+    let secret = generate_secret().map_err(|error| failed(&error))?;
     let request = v1::InviteRequest {
         request_id: proto::request_id(),
-        secret_hash: Invitation::known_by(role, &secret).to_vec().into(),
+        secret_hash: Invitation::lookup_hash(role, &secret).to_vec().into(),
         replica: args.replica,
     };
     let reply = runtime()?.block_on(client.invite(request))?;

@@ -53,13 +53,13 @@ pub fn run(mut args: Args, _: Global) -> Outcome {
             let dir = dir.unwrap_or_else(|| "/var/lib/ares".into());
             check("agent", &dir, &args.options)?;
             identity::refuse_replicas(&dir).map_err(|error| agent_failure(error.into(), &dir))?;
-            let kept = admission::kept(&dir).map_err(|error| agent_failure(error, &dir))?;
+            let kept = admission::load(&dir).map_err(|error| agent_failure(error, &dir))?;
             let is_admitted = match kept.filter(|kept| kept.tls.ca() == invitation.ca) {
-                Some(kept) => !runtime()?.block_on(kept.is_over(&at)),
+                Some(kept) => !runtime()?.block_on(kept.is_revoked(&at)),
                 None => false,
             };
             if !is_admitted {
-                let asked = admission::ask(&dir, vec![at], invitation.ca, invitation.secret(), key(&dir)?);
+                let asked = admission::enroll(&dir, vec![at], invitation.ca, invitation.secret(), key(&dir)?);
                 runtime()?.block_on(asked).map_err(|error| agent_failure(error, &dir))?;
                 admitted(&dir);
             }
@@ -117,7 +117,7 @@ fn as_the_service(file: &Path, options: &mut Vec<OsString>) -> Option<PathBuf> {
 /// the directory.
 fn check(verb: &str, dir: &Path, options: &[OsString]) -> Result<(), Failure> {
     let cli = read(verb, dir, options)?;
-    cli.command.mistakes(&cli.global).into_iter().next().map_or(Ok(()), Err)
+    cli.command.validate(&cli.global).into_iter().next().map_or(Ok(()), Err)
 }
 
 fn read(verb: &str, dir: &Path, options: &[OsString]) -> Result<Cli, Failure> {
@@ -140,7 +140,7 @@ fn read(verb: &str, dir: &Path, options: &[OsString]) -> Result<Cli, Failure> {
 /// The join token, with which a replica gets the CA's key and joins the group; `None` if it has joined before.
 async fn token(dir: &Path, at: &str, invitation: &Invitation) -> Result<Option<String>, Failure> {
     let failed = |error: trust::TlsError| Failure::new(FAILURE, error.to_string());
-    let identity = Identity::default().trusting(Some(Tls::of_client(invitation.ca).map_err(failed)?));
+    let identity = Identity::default().trusting(Some(Tls::for_client(invitation.ca).map_err(failed)?));
     let client = Client::new(vec![at.to_owned()], identity);
     let cluster = client.status(v1::StatusRequest {}).await?.cluster_id;
     if has_joined(dir, &cluster).map_err(|error| replica_failure(error, dir))? {
@@ -159,7 +159,7 @@ fn key(dir: &Path) -> Result<Key, Failure> {
     let keep_new = || -> io::Result<Key> {
         DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
         let key = Key::generate().map_err(io::Error::other)?;
-        record::replace(&path, &key.to_bytes(), true)?;
+        record::write_atomically(&path, &key.to_bytes(), true)?;
         Ok(key)
     };
     kept.map_or_else(keep_new, Ok).map_err(|error| {

@@ -59,7 +59,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let Some(token) = token.filter(|_| !servers.is_empty()) else {
         return Err(Failure::new(FAILURE, format!("{to} answered without a token")).advise("upgrade ares there"));
     };
-    let path = login::keep(&servers, &token)?;
+    let path = login::save_token(&servers, &token)?;
     let ca = answer["ca_certificate"].as_str().map(login::keep_ca).transpose()?;
     settings::set(Key::Server, &servers.join(","))?;
     let (user, ends) = (answer["user"].as_str().unwrap_or_default(), answer["ends"].as_str().unwrap_or_default());

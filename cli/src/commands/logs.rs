@@ -7,14 +7,14 @@ use futures::stream::{self, StreamExt};
 use proto::v1;
 
 use crate::Global;
-use crate::agents::logs::{has_not_started, look, stream_job};
-use crate::agents::sinks::Printed;
-use crate::agents::source::{Which, has_writers};
-use crate::array::{common, indexes, join, nth_of, unstarted, without};
+use crate::agents::logs::{has_not_started, fetch_job, stream_job};
+use crate::agents::sinks::PrintedOffsets;
+use crate::agents::source::{OutputSelector, has_writers};
+use crate::array::{intersection, indexes, join, nth_of, unstarted, without};
 use crate::connect::follow::Follower;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, NOT_FOUND, Outcome, sentence};
-use crate::selectors::{JobRef, Word};
+use crate::selectors::{JobRef, JobSelector};
 use crate::slurm::seen::never_started;
 use crate::texts::end::failed_rank;
 
@@ -28,7 +28,7 @@ EXAMPLES:
 pub struct Args {
     /// Id of a job that runs or ended; of an array, or 17_0-3 for some of its tasks, each line has its task before it
     #[arg(value_name = "JOB")]
-    job: Word,
+    job: JobSelector,
     /// Stay until the job has ended
     #[arg(long, short = 'f')]
     follow: bool,
@@ -50,11 +50,11 @@ pub struct Args {
 }
 
 /// Tasks that are followed at a time; the output of further ones comes when some have ended.
-const FOLLOWED: usize = 128;
+const MAX_FOLLOWED_TASKS: usize = 128;
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let follower = Follower::new(&client(&global)?, &global);
-    let which = Which {
+    let which = OutputSelector {
         rank: args.rank,
         attempt: args.attempt,
         follow: args.follow,
@@ -71,27 +71,27 @@ pub fn run(args: Args, global: Global) -> Outcome {
     Ok(code)
 }
 
-async fn print(follower: &Follower, word: Word, which: Which) -> Outcome {
+async fn print(follower: &Follower, word: JobSelector, which: OutputSelector) -> Outcome {
     let client = &follower.client;
-    let named = match word.known(client).await? {
-        Word::Job(named) => named,
-        Word::Tasks(some) => {
+    let named = match word.resolve_alias(client).await? {
+        JobSelector::Job(named) => named,
+        JobSelector::Tasks(some) => {
             let ranges = some.of_array(client).await?;
-            return of_tasks(follower, &look(follower, some.array.number()).await?, &ranges, which).await;
+            return of_tasks(follower, &fetch_job(follower, some.array.number()).await?, &ranges, which).await;
         }
-        Word::Span(first, last) => {
+        JobSelector::Span(first, last) => {
             return Err(Failure::usage(format!("{first}-{last} are several jobs"))
                 .advise(format!("name one, or tasks of an array: 17_{first}-{last} for those of array 17")));
         }
     };
-    let mut job = look(follower, named.resolve(client).await?).await?;
+    let mut job = fetch_job(follower, named.resolve(client).await?).await?;
     if let Some(array) = job.spec.as_ref().and_then(|spec| spec.array.as_ref()) {
         return of_tasks(follower, &job, &array.ranges, which).await;
     }
-    let printed = Printed::default();
+    let printed = PrintedOffsets::default();
     stream_job(follower, job.id, which, Some(&printed)).await?;
     if which.follow && has_writers(&job) {
-        job = look(follower, job.id).await.unwrap_or_default();
+        job = fetch_job(follower, job.id).await.unwrap_or_default();
     }
     let is_newest = job.token == 0 && which.attempt.is_none();
     if let Some(rank) = failed_rank(&job).filter(|rank| is_newest && !which.all_ranks && *rank != which.rank) {
@@ -104,13 +104,13 @@ async fn print(follower: &Follower, word: Word, which: Which) -> Outcome {
 }
 
 /// The exit code if a file with output could not be read.
-fn unread(printed: &Printed) -> Option<ExitCode> {
+fn unread(printed: &PrintedOffsets) -> Option<ExitCode> {
     printed.lacks_some().then(|| ExitCode::from(NOT_FOUND))
 }
 
 /// Prints these tasks of an array: one after the other, or side by side if they are followed. Each is tried; the exit code
 /// is the first failure's.
-async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange], which: Which) -> Outcome {
+async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange], which: OutputSelector) -> Outcome {
     let all = array.spec.as_ref().and_then(|spec| spec.array.clone()).unwrap_or_default().ranges;
     let mut absent = never_started(array);
     if !which.follow {
@@ -119,14 +119,14 @@ async fn of_tasks(follower: &Follower, array: &v1::Job, named: &[v1::IndexRange]
         join(&mut absent);
     }
     let there = named.iter().flat_map(|range| without(*range, &absent)).flat_map(|range| range.first..=range.last);
-    let printed = &Printed::default();
+    let printed = &PrintedOffsets::default();
     let one = |index: u32| {
         let id = array.id + 1 + u64::from(nth_of(&all, index).unwrap_or_default());
-        let task = Some(JobRef::of(array.id).task(index));
-        async move { (index, stream_job(follower, id, Which { task, ..which }, Some(printed)).await) }
+        let task = Some(JobRef::from_id(array.id).task(index));
+        async move { (index, stream_job(follower, id, OutputSelector { task, ..which }, Some(printed)).await) }
     };
-    let mut ends = pin!(stream::iter(there).map(one).buffer_unordered(if which.follow { FOLLOWED } else { 1 }));
-    let (mut silent, mut code, mut is_printed) = (common(named, &absent), None, false);
+    let mut ends = pin!(stream::iter(there).map(one).buffer_unordered(if which.follow { MAX_FOLLOWED_TASKS } else { 1 }));
+    let (mut silent, mut code, mut is_printed) = (intersection(named, &absent), None, false);
     while let Some((index, ended)) = ends.next().await {
         match ended {
             Ok(()) => is_printed = true,

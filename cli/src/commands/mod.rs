@@ -58,7 +58,7 @@ mod why;
 
 use crate::Global;
 use crate::exit::{Failure, Outcome};
-use crate::output::Asked;
+use crate::output::RequestedFormat;
 use crate::selectors::OneJob;
 
 #[derive(Debug, clap::Subcommand)]
@@ -231,19 +231,19 @@ impl Command {
     }
 
     /// All mistakes in a service's options that show without a start, each with the name of its option.
-    pub fn mistakes(&self, global: &Global) -> Vec<Failure> {
+    pub fn validate(&self, global: &Global) -> Vec<Failure> {
         match self {
-            Command::Server(args) => args.mistakes(),
-            Command::Agent(args) => args.mistakes(global),
+            Command::Server(args) => args.validate(),
+            Command::Agent(args) => args.validate(global),
             _ => Vec::new(),
         }
     }
 
     /// Whether the command has a format that only one has.
-    pub fn has_format(&self, asked: Asked) -> bool {
+    pub fn has_format(&self, asked: RequestedFormat) -> bool {
         match self {
-            Command::Simulate(_) => asked == Asked::Html,
-            Command::History(_) | Command::Report(_) => asked == Asked::Csv,
+            Command::Simulate(_) => asked == RequestedFormat::Html,
+            Command::History(_) | Command::Report(_) => asked == RequestedFormat::Csv,
             _ => false,
         }
     }

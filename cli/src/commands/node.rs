@@ -256,7 +256,7 @@ fn sickness(node: &v1::Node) -> Vec<String> {
 }
 
 /// What was done to a machine, in words.
-struct Done {
+struct NodeChange {
     node: String,
     what: String,
     also: Option<String>,
@@ -271,7 +271,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 
 fn change(verb: Verb, global: &Global) -> Outcome {
     let client = client(global)?;
-    let Done { node, what, also } = runtime()?.block_on(async {
+    let NodeChange { node, what, also } = runtime()?.block_on(async {
         match verb {
             Verb::Drain { node, evict_after, reason } => drain(&client, node, evict_after.as_deref(), reason).await,
             Verb::Resume { node, gpus } => resume(&client, node, gpus).await,
@@ -289,7 +289,7 @@ fn change(verb: Verb, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-async fn drain(client: &Client, node: String, evict_after: Option<&str>, reason: String) -> Result<Done, Failure> {
+async fn drain(client: &Client, node: String, evict_after: Option<&str>, reason: String) -> Result<NodeChange, Failure> {
     let evict_in_ms = evict_after.map(|text| duration_or_none_ms("--evict-after", text)).transpose()?;
     let dropped = match evict_in_ms {
         None => found(client, &node).await.and_then(|before| before.evict_in_ms),
@@ -315,19 +315,19 @@ async fn drain(client: &Client, node: String, evict_after: Option<&str>, reason:
         }
     };
     let also = Some(format!("ares node resume {node} brings it back."));
-    Ok(Done { node, what, also })
+    Ok(NodeChange { node, what, also })
 }
 
-async fn resume(client: &Client, node: String, release_gpus: bool) -> Result<Done, Failure> {
+async fn resume(client: &Client, node: String, release_gpus: bool) -> Result<NodeChange, Failure> {
     let request_id = proto::request_id();
     let admin = v1::SetNodeAdminRequest { request_id, node: node.clone(), release_gpus, ..Default::default() };
     client.set_node_admin(admin).await?;
     let also = found(client, &node).await.as_ref().and_then(still_out);
     let what = if also.is_some() { "is back in scheduling" } else { "takes work again" }.to_owned();
-    Ok(Done { node, what, also })
+    Ok(NodeChange { node, what, also })
 }
 
-async fn remove(client: &Client, node: String, shut_out: bool) -> Result<Done, Failure> {
+async fn remove(client: &Client, node: String, shut_out: bool) -> Result<NodeChange, Failure> {
     let admin = v1::SetNodeAdminRequest {
         request_id: proto::request_id(),
         node: node.clone(),
@@ -347,7 +347,7 @@ async fn remove(client: &Client, node: String, shut_out: bool) -> Result<Done, F
         )
     }));
     let what = if shut_out { "is refused from now on" } else { "is shown no more" }.to_owned();
-    Ok(Done { node, what, also: (!also.is_empty()).then(|| also.join("\n")) })
+    Ok(NodeChange { node, what, also: (!also.is_empty()).then(|| also.join("\n")) })
 }
 
 /// `None` if the cluster does not tell.
@@ -374,12 +374,12 @@ async fn left_reservations(client: &Client, node: &str, before: Option<Vec<v1::R
     had.into_iter().filter_map(told).collect()
 }
 
-async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Result<Done, Failure> {
+async fn confirm_dead(client: &Client, node: String, token: Option<u64>) -> Result<NodeChange, Failure> {
     let (request_id, token) = (proto::request_id(), token.unwrap_or_default());
     let request = v1::ConfirmDeadRequest { request_id, node: node.clone(), token };
     client.confirm_dead(request).await.map_err(|error| not_stuck(error, &node))?;
     let what = "has no living process by your word: what ran there is lost, and its jobs may start elsewhere";
-    Ok(Done { node, what: what.to_owned(), also: None })
+    Ok(NodeChange { node, what: what.to_owned(), also: None })
 }
 
 /// The machine of this name, if the cluster tells.

@@ -60,7 +60,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Verb::List => list(&global),
         Verb::Remove { partition } => {
             change(v1::Partition { name: partition.clone(), ..Default::default() }, true, &global)?;
-            told(&partition, "is removed", &global)
+            report_change(&partition, "is removed", &global)
         }
     }
 }
@@ -76,7 +76,7 @@ fn set(args: SetArgs, global: &Global) -> Outcome {
         nodes: Vec::new(),
     };
     change(partition, false, global)?;
-    told(&args.partition, "is set: ares partition list shows its machines", global)
+    report_change(&args.partition, "is set: ares partition list shows its machines", global)
 }
 
 fn change(partition: v1::Partition, remove: bool, global: &Global) -> Result<(), Failure> {
@@ -98,7 +98,7 @@ fn refused(error: proto::Error) -> Failure {
     }
 }
 
-fn told(name: &str, what: &str, global: &Global) -> Outcome {
+fn report_change(name: &str, what: &str, global: &Global) -> Outcome {
     eprintln!("Partition {name} {what}.");
     match global.output {
         Format::Json | Format::Jsonl => output::json(&json!({ "partition": name })),

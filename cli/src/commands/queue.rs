@@ -18,9 +18,9 @@ use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, Row};
 use crate::progress::Screen;
-use crate::selectors::{Chosen, PAGE, Selection};
+use crate::selectors::{JobQuery, PAGE_SIZE, Selection};
 use crate::texts::end::place_and_cause;
-use crate::texts::silence::{self, Silent};
+use crate::texts::silence::{self, SilentNodes};
 use crate::texts::usage::{Sum, hours};
 use crate::texts::waits::reason;
 use crate::values::since_ms;
@@ -92,7 +92,7 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
     };
     let client = client(&global)?;
     runtime()?.block_on(async {
-        let list = List::read(&args, &client, global.output).await?;
+        let list = QueueQuery::read(&args, &client, global.output).await?;
         if args.clusters {
             return clusters::show(&client, &list).await;
         }
@@ -108,8 +108,8 @@ pub fn run(mut args: Args, global: Global) -> Outcome {
 }
 
 /// What is asked for.
-struct List {
-    chosen: Chosen,
+struct QueueQuery {
+    chosen: JobQuery,
     /// Ended jobs, too.
     ended: bool,
     limit: u32,
@@ -119,15 +119,15 @@ struct List {
 }
 
 /// The jobs at one moment, and what is known of them besides.
-struct Shown {
+struct QueueSnapshot {
     jobs: Vec<v1::Job>,
     /// The list ends early.
     more: bool,
-    silent: Silent,
+    silent: SilentNodes,
     clock: Option<Clock>,
 }
 
-impl List {
+impl QueueQuery {
     async fn read(args: &Args, client: &Client, format: Format) -> Result<Self, Failure> {
         let now = Timestamp::now().as_millisecond();
         let since_unix_ms = args.since.as_deref().map_or(Ok(0), |text| since_ms(text, now))?;
@@ -146,7 +146,7 @@ impl List {
         let mut request = v1::ListJobsRequest {
             read: read_mode(self.stale),
             ended: self.ended,
-            limit: PAGE,
+            limit: PAGE_SIZE,
             filter: (!self.chosen.takes_all()).then(|| self.chosen.filter.clone()),
             brief: self.format == Format::Name,
             ..Default::default()
@@ -154,7 +154,7 @@ impl List {
         loop {
             if self.chosen.takes_all() {
                 // One job more than is shown tells whether there are more.
-                request.limit = PAGE.min(self.limit.saturating_add(1).saturating_sub(jobs.len() as u32));
+                request.limit = PAGE_SIZE.min(self.limit.saturating_add(1).saturating_sub(jobs.len() as u32));
             }
             let reply = page(&request).await?;
             let is_last = reply.next_page.is_empty() || self.chosen.ends_with(reply.jobs.last());
@@ -169,15 +169,15 @@ impl List {
         Ok((jobs, more))
     }
 
-    async fn ask(&self, client: &Client) -> Result<Shown, proto::Error> {
+    async fn ask(&self, client: &Client) -> Result<QueueSnapshot, proto::Error> {
         let (jobs, more) = self.jobs(async |page| client.list_jobs(page).await).await?;
         let silent = match self.format {
             Format::Table => silence::machines(client, &jobs).await,
-            _ => Silent::new(),
+            _ => SilentNodes::new(),
         };
         let is_timed = self.format != Format::Name && jobs.iter().any(|job| job.result.is_none());
         let clock = if is_timed { Clock::ask(client).await } else { None };
-        Ok(Shown { jobs, more, silent, clock })
+        Ok(QueueSnapshot { jobs, more, silent, clock })
     }
 
     fn heads(&self) -> &'static [&'static str] {
@@ -195,7 +195,7 @@ impl List {
     }
 }
 
-impl Shown {
+impl QueueSnapshot {
     fn ran(&self, job: &v1::Job) -> Option<Ran> {
         match (&job.result, self.clock) {
             (None, Some(clock)) => clock.ran(job),
@@ -203,7 +203,7 @@ impl Shown {
         }
     }
 
-    fn rows(&self, list: &List) -> Vec<Row> {
+    fn rows(&self, list: &QueueQuery) -> Vec<Row> {
         let name = |job: &v1::Job| match list.chosen.takes_rest_of(job) {
             true => format!("{}_{}", job.id, array::all_indexes(&array::unstarted(job))),
             false => job.id.to_string(),
@@ -215,7 +215,7 @@ impl Shown {
         self.jobs.iter().filter(|job| shows_waiting || !is_of_waiting_tasks(job)).map(one).collect()
     }
 
-    fn remarks(&self, list: &List) -> Vec<String> {
+    fn remarks(&self, list: &QueueQuery) -> Vec<String> {
         let mut remarks = Vec::new();
         let is_table = list.format == Format::Table;
         if is_table && self.jobs.is_empty() {
@@ -224,7 +224,7 @@ impl Shown {
         } else if is_table && list.long {
             let mut used = Sum::default();
             self.jobs.iter().for_each(|job| used.add(gpu_ms(job, self.ran(job))));
-            remarks.push(used.told(self.more));
+            remarks.push(used.summary(self.more));
         }
         if self.more {
             let (shown, next) = (counted(list.limit, "job"), list.limit.saturating_mul(10));
@@ -269,7 +269,7 @@ fn gpus(job: &v1::Job) -> String {
     format!("{}..{}", shape.nodes.max(1) * ranks * shape.gpus_per_rank, ranks * shape.most_gpus_per_rank)
 }
 
-fn row(job: &v1::Job, ran: Option<Ran>, silent: &Silent, long: bool) -> Row {
+fn row(job: &v1::Job, ran: Option<Ran>, silent: &SilentNodes, long: bool) -> Row {
     let (spec, gpus) = (job.spec.clone().unwrap_or_default(), gpus(job));
     let now = jiff::Timestamp::now().as_millisecond();
     let nodes = silence::marked(job, silent);

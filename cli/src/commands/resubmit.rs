@@ -10,19 +10,19 @@ use proto::{Client, v1};
 use serde_json::json;
 
 use crate::Global;
-use crate::array::{RANGES, common, indexes, join};
+use crate::array::{MAX_RANGES, intersection, indexes, join};
 use crate::connect::calls::{known, read_mode, tasks_that_ended};
 use crate::connect::level::needs_level;
 use crate::connect::{client, runtime, user};
 use crate::exit::{CONFLICT, Failure, Outcome};
 use crate::job::submission::refused;
-use crate::last_words::LastWords;
+use crate::last_words::InterruptMessage;
 use crate::output::{self, Format};
-use crate::selectors::{Found, Target, Tasks, Word};
-use crate::texts::again::{Ended, later};
+use crate::selectors::{ResolvedJobs, Target, Tasks, JobSelector};
+use crate::texts::again::{FailureKind, later};
 use crate::values::{size_mib, with_unit_ms};
 use crate::words::counted;
-use order::{New, Parent};
+use order::{ResubmittedJob, Parent};
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -37,7 +37,7 @@ EXAMPLES:
 pub struct Args {
     /// 17; of array 17 also 17_5, 17_50-99 and 17_1,5,7-9; your jobs 40-60; last for your newest
     #[arg(value_name = "JOB")]
-    jobs: Vec<Word>,
+    jobs: Vec<JobSelector>,
     /// Only what did not succeed, without what was cancelled
     #[arg(long)]
     failed: bool,
@@ -57,20 +57,20 @@ pub struct Args {
 
 /// A job that has ended, and of an array the tasks to run again.
 #[derive(Debug, PartialEq)]
-pub struct Old {
+pub struct OriginalJob {
     id: u64,
     tasks: Vec<v1::IndexRange>,
 }
 
 /// What one word of the command line stands for.
-struct Named {
-    old: Old,
+struct ResolvedSelector {
+    old: OriginalJob,
     /// The tasks among it that succeeded, if it names a whole array.
     succeeded: u32,
 }
 
-impl Named {
-    fn alone(old: Old) -> Self {
+impl ResolvedSelector {
+    fn alone(old: OriginalJob) -> Self {
         Self { old, succeeded: 0 }
     }
 }
@@ -90,12 +90,12 @@ pub fn run(args: Args, global: Global) -> Outcome {
     });
     let mem_mib_per_rank = args.mem.as_deref().map(|text| size_mib("--mem", text)).transpose()?;
     let changes = Changes { limit_ms: limit_ms.transpose()?, mem_mib_per_rank, afresh: args.afresh };
-    let asked = [(args.failed, Ended::Failed), (args.cancelled, Ended::Cancelled)];
+    let asked = [(args.failed, FailureKind::Failed), (args.cancelled, FailureKind::Cancelled)];
     let outcomes: Vec<&str> =
         asked.into_iter().filter(|(is_asked, _)| *is_asked).flat_map(|(_, ended)| ended.outcomes()).copied().collect();
     let client = client(&global)?;
     runtime()?.block_on(async {
-        let found = Found::named(&client, &args.jobs, true).await?;
+        let found = ResolvedJobs::named(&client, &args.jobs, true).await?;
         needs_level(&client, &[(true, "ares resubmit", 2)]).await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         let (mut olds, mut code) = (Vec::new(), ExitCode::SUCCESS);
@@ -110,7 +110,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 Err(failure) => note(failure),
             }
         }
-        for Named { old, succeeded } in named {
+        for ResolvedSelector { old, succeeded } in named {
             let (id, tasks) = (old.id, counted(succeeded, "task"));
             if succeeded > 0 && in_part.contains(&id) {
                 // Lists of jobs have an array beside its tasks.
@@ -162,7 +162,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 }
 
 /// Tasks of one array become one new array.
-fn add(olds: &mut Vec<Old>, old: Old) {
+fn add(olds: &mut Vec<OriginalJob>, old: OriginalJob) {
     match olds.iter_mut().find(|known| known.id == old.id) {
         Some(known) => {
             known.tasks.extend(old.tasks);
@@ -180,7 +180,7 @@ async fn old(
     target: Target,
     outcomes: &[&str],
     in_part: &mut BTreeSet<u64>,
-) -> Result<Option<Named>, Failure> {
+) -> Result<Option<ResolvedSelector>, Failure> {
     let job = match target {
         Target::Tasks(some) => return tasks(client, some, outcomes, in_part).await,
         Target::Job(job) => job,
@@ -201,7 +201,7 @@ async fn old(
         }
         let old = unless_empty(job_id, tasks_that_ended(client, job_id, &or_all(outcomes)).await?);
         let succeeded = if outcomes.is_empty() { progress.succeeded } else { 0 };
-        return Ok(old.map(|old| Named { old, succeeded }));
+        return Ok(old.map(|old| ResolvedSelector { old, succeeded }));
     }
     in_part.extend(Some(found.array_job_id).filter(|array| *array != 0));
     let Some(result) = &found.result else {
@@ -212,8 +212,8 @@ async fn old(
     let ranges = vec![v1::IndexRange { first: found.array_index, last: found.array_index }];
     Ok(match found.array_job_id {
         _ if !is_meant => None,
-        0 => Some(Named::alone(Old { id: job_id, tasks: Vec::new() })),
-        array => Some(Named::alone(Old { id: array, tasks: ranges })),
+        0 => Some(ResolvedSelector::alone(OriginalJob { id: job_id, tasks: Vec::new() })),
+        array => Some(ResolvedSelector::alone(OriginalJob { id: array, tasks: ranges })),
     })
 }
 
@@ -222,32 +222,32 @@ async fn tasks(
     named: Tasks,
     outcomes: &[&str],
     in_part: &mut BTreeSet<u64>,
-) -> Result<Option<Named>, Failure> {
+) -> Result<Option<ResolvedSelector>, Failure> {
     let id = named.array.number();
     in_part.insert(id);
     let ended = tasks_that_ended(client, id, &or_all(outcomes)).await?;
-    let found = common(&named.of_array(client).await?, &ended);
+    let found = intersection(&named.of_array(client).await?, &ended);
     if found.is_empty() && outcomes.is_empty() {
         return Err(
             Failure::new(CONFLICT, format!("{named} has not ended")).advise(format!("ares show {id} says more"))
         );
     }
-    Ok(unless_empty(id, found).map(Named::alone))
+    Ok(unless_empty(id, found).map(ResolvedSelector::alone))
 }
 
-fn unless_empty(id: u64, tasks: Vec<v1::IndexRange>) -> Option<Old> {
-    (!tasks.is_empty()).then_some(Old { id, tasks })
+fn unless_empty(id: u64, tasks: Vec<v1::IndexRange>) -> Option<OriginalJob> {
+    (!tasks.is_empty()).then_some(OriginalJob { id, tasks })
 }
 
 fn or_all<'a>(outcomes: &[&'a str]) -> Vec<&'a str> {
     match outcomes {
-        [] => [&["SUCCEEDED"][..], Ended::Failed.outcomes(), Ended::Cancelled.outcomes()].concat(),
+        [] => [&["SUCCEEDED"][..], FailureKind::Failed.outcomes(), FailureKind::Cancelled.outcomes()].concat(),
         some => some.to_vec(),
     }
 }
 
 /// The new jobs that the one for `old` waits for.
-fn waits(old: &Old, parents: &[Parent], olds: &[Old], news: &[New]) -> Result<Vec<v1::After>, Failure> {
+fn waits(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob], news: &[ResubmittedJob]) -> Result<Vec<v1::After>, Failure> {
     let mut after = Vec::new();
     for parent in parents.iter().filter(|parent| olds.iter().any(|old| parent.is(old))) {
         let new = parent.among(news, &old.tasks);
@@ -265,7 +265,7 @@ fn waits(old: &Old, parents: &[Parent], olds: &[Old], news: &[New]) -> Result<Ve
 }
 
 /// Tells of the jobs that the old one waited for, and that are not run again.
-fn tell_of_others(old: &Old, parents: &[Parent], olds: &[Old]) {
+fn tell_of_others(old: &OriginalJob, parents: &[Parent], olds: &[OriginalJob]) {
     let others = parents.iter().filter(|parent| !olds.iter().any(|old| parent.is(old)));
     let others: Vec<v1::After> = others.map(|parent| parent.after.clone()).collect();
     if !others.is_empty() {
@@ -273,7 +273,7 @@ fn tell_of_others(old: &Old, parents: &[Parent], olds: &[Old]) {
         eprintln!(
             "It {what}, though job {} had --after {}: only jobs that one ares resubmit runs again keep their order.",
             old.id,
-            order::typed(&others)
+            order::format_dependencies(&others)
         );
     }
 }
@@ -281,13 +281,13 @@ fn tell_of_others(old: &Old, parents: &[Parent], olds: &[Old]) {
 /// Returns the new jobs: an array has at most 64 ranges of indexes.
 async fn submit(
     client: &Client,
-    old: &Old,
+    old: &OriginalJob,
     after: &[v1::After],
     changes: Changes,
     format: Format,
-) -> Result<Vec<New>, Failure> {
+) -> Result<Vec<ResubmittedJob>, Failure> {
     let (job_id, Changes { limit_ms, mem_mib_per_rank, afresh }) = (old.id, changes);
-    let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(RANGES).collect();
+    let mut parts: Vec<&[v1::IndexRange]> = old.tasks.chunks(MAX_RANGES).collect();
     if parts.is_empty() {
         parts.push(&[]);
     }
@@ -304,25 +304,25 @@ async fn submit(
             after: after.to_vec(),
             afresh,
         };
-        let _words = LastWords::are(&format!(
+        let _words = InterruptMessage::install(&format!(
             "ares: interrupted; job {job_id} may have been submitted again. ares queue --me lists yours."
         ));
         let reply = client.resubmit_job(request).await.map_err(refused)?;
         // At once, so that no id is lost if a later call fails.
-        eprintln!("{}", told(reply.job_id, job_id, ranges));
+        eprintln!("{}", resubmitted_message(reply.job_id, job_id, ranges));
         goes_on(&reply, !ranges.is_empty()).iter().for_each(|told| eprintln!("{told}"));
         if !after.is_empty() {
-            eprintln!("It keeps its order, with --after {}.", order::typed(after));
+            eprintln!("It keeps its order, with --after {}.", order::format_dependencies(after));
         }
         if !matches!(format, Format::Json | Format::Jsonl) {
             println!("{}", reply.job_id);
         }
-        new.push(New { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
+        new.push(ResubmittedJob { of: job_id, id: reply.job_id, tasks: ranges.to_vec() });
     }
     Ok(new)
 }
 
-fn told(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
+fn resubmitted_message(new: u64, old: u64, tasks: &[v1::IndexRange]) -> String {
     match tasks {
         [] => format!("Job {new} runs job {old} again."),
         [one] if one.first == one.last => format!("Array {new} runs task {} of array {old} again.", one.first),
@@ -354,17 +354,17 @@ mod tests {
     fn tasks_of_one_array_become_one_array() {
         let mut olds = Vec::new();
         for (id, tasks) in [(17, vec![range(4, 5)]), (9, vec![]), (17, vec![range(1, 1), range(3, 4)])] {
-            add(&mut olds, Old { id, tasks });
+            add(&mut olds, OriginalJob { id, tasks });
         }
-        let wanted = [Old { id: 17, tasks: vec![range(1, 1), range(3, 5)] }, Old { id: 9, tasks: vec![] }];
+        let wanted = [OriginalJob { id: 17, tasks: vec![range(1, 1), range(3, 5)] }, OriginalJob { id: 9, tasks: vec![] }];
         assert_eq!(olds, wanted);
     }
 
     #[test]
     fn what_is_run_again_is_told_with_both_ids() {
-        assert_eq!(told(99, 17, &[]), "Job 99 runs job 17 again.");
-        assert_eq!(told(99, 17, &[range(3, 3)]), "Array 99 runs task 3 of array 17 again.");
-        assert_eq!(told(99, 17, &[range(3, 3), range(7, 9)]), "Array 99 runs tasks 3,7-9 of array 17 again.");
+        assert_eq!(resubmitted_message(99, 17, &[]), "Job 99 runs job 17 again.");
+        assert_eq!(resubmitted_message(99, 17, &[range(3, 3)]), "Array 99 runs task 3 of array 17 again.");
+        assert_eq!(resubmitted_message(99, 17, &[range(3, 3), range(7, 9)]), "Array 99 runs tasks 3,7-9 of array 17 again.");
         assert_eq!(or_all(&[]), ["SUCCEEDED", "FAILED", "TIMED_OUT", "SKIPPED", "CANCELLED"]);
     }
 }

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use proto::{Client, v1};
 
 use crate::Global;
-use crate::agents::source::Which;
-use crate::agents::steps::Over;
+use crate::agents::source::OutputSelector;
+use crate::agents::steps::SessionEnd;
 use crate::agents::{files, input, logs, steps};
 use crate::connect::calls::cancel;
 use crate::connect::follow::{Follower, until_ended};
@@ -19,9 +19,9 @@ use crate::job::{JobArgs, directory};
 use crate::peek::{is_piped, is_waiting};
 use crate::signals::Signals;
 use crate::terminal::{self, Console};
-use crate::texts::accepted::{hopeless, launched_twice, many_gpus, retried, unlimited};
+use crate::texts::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
 use crate::texts::attempts::could_not_start;
-use crate::texts::end::{failed_rank, tell};
+use crate::texts::end::{failed_rank, report_job_end};
 use crate::texts::memory;
 use crate::words::limited;
 
@@ -121,7 +121,7 @@ pub async fn submit_and_stream(
     }
     let body = spec.body.clone().unwrap_or_default();
     let (has_input, told) = (body.input, directory::told(&body));
-    hints::told(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
+    hints::check_command(&spec)?.iter().for_each(|slip| eprintln!("{slip}"));
     unlimited(&spec).iter().for_each(|slip| eprintln!("{slip}"));
     launched_twice(&spec).iter().for_each(|slip| eprintln!("{slip}"));
     let quiet = view.quiet;
@@ -142,7 +142,7 @@ pub async fn submit_and_stream(
             eprintln!("What you type does not reach it: for input() or a debugger use ares run --pty.");
         }
     }
-    hopeless(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
+    infeasible_warning(&reply, &spec, "Ctrl-C").iter().for_each(|warning| eprintln!("{warning}"));
     crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("{warning}"));
     if !has_input && is_waiting() {
         let why = match stays {
@@ -152,7 +152,7 @@ pub async fn submit_and_stream(
         eprintln!("Job {job_id} does not get what is piped to this command: {why}.");
     }
     if !quiet {
-        hints::away(client, &spec).await.iter().for_each(|hint| eprintln!("{hint}"));
+        hints::local_program_hint(client, &spec).await.iter().for_each(|hint| eprintln!("{hint}"));
     }
     let follower = Follower::new(client, global).answered();
     let following = async {
@@ -181,10 +181,10 @@ pub async fn submit_and_stream(
 async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) -> Outcome {
     let quiet = view.quiet;
     let all_ranks = !is_typed && (view.all_ranks || io::stdout().is_terminal());
-    let which = Which { follow: true, is_own: true, say_where: !quiet, all_ranks, ..Default::default() };
+    let which = OutputSelector { follow: true, is_own: true, say_where: !quiet, all_ranks, ..Default::default() };
     let streamed = match is_typed {
         true => match steps::on_terminal(follower, job_id, which, &mut Console::new(true, None)).await {
-            Ok(Some(Over::Stopped(code))) => {
+            Ok(Some(SessionEnd::Stopped(code))) => {
                 cancel(&follower.client, job_id, user()).await?;
                 return Ok(ExitCode::from(code));
             }
@@ -210,15 +210,15 @@ async fn follow(follower: &Follower, job_id: u64, view: View, is_typed: bool) ->
         is_typed && started && is_code && result.outcome == "FAILED" && result.cause.is_empty()
     };
     if !quiet || job.result.as_ref().is_none_or(|result| result.outcome != "SUCCEEDED" && !has_exited(result)) {
-        tell(&job);
+        report_job_end(&job);
     } else if let Some(warning) = memory::warning(&job) {
         eprintln!("{warning}");
     }
     if !quiet && started {
-        files::left(follower, &job).await.iter().for_each(|left| eprintln!("{left}"));
+        files::artifacts_hint(follower, &job).await.iter().for_each(|left| eprintln!("{left}"));
     }
     Ok(ExitCode::from(match exit::of_job(&job) {
-        0 if lost.is_some() => exit::UNWRITTEN,
+        0 if lost.is_some() => exit::IO_ERROR,
         code => code,
     }))
 }

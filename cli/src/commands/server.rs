@@ -9,7 +9,7 @@ use gpu_agent::shim::{cpu_time, descriptors, file_size};
 use proto::Secret;
 use raft_node::does_not_last;
 use raft_node::leader::fencing::Fencing;
-use raft_node::server::{self, Access, Ended, Mode, Options};
+use raft_node::server::{self, Access, ExitReason, Mode, Options};
 use trust::{AllowedAccounts, SiteCertificate};
 use web::{PublicUrl, Site};
 
@@ -101,7 +101,7 @@ impl Args {
     }
 
     /// All mistakes that show without a start, each with the name of its option.
-    pub fn mistakes(&self) -> Vec<Failure> {
+    pub fn validate(&self) -> Vec<Failure> {
         let places = [("--listen", &self.listen), ("--peer-listen", &self.peer_listen)];
         let places = places.into_iter().filter_map(|(option, place)| can_listen(option, place.as_deref()?).err());
         let others = self.join.iter().filter_map(|server| address(server).err());
@@ -176,7 +176,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     // Services start with a limit of 1,024 open files. `ares dev` leaves this to its agent, which records the original
     // limit for the ranks.
     descriptors::raise();
-    descriptors::keep_inherited();
+    descriptors::set_cloexec_on_inherited();
     let (largest_file, cpu_seconds) = (file_size::raise(), cpu_time::raise());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(api_threads()).enable_all().build()?;
     runtime.block_on(async {
@@ -207,9 +207,9 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         let (systemd, replica) = (Systemd::of_environment(), running.replica.clone());
         systemd.ready(&running.greeting());
-        match systemd.watch(running.until_signal(), || replica.look(|_| ())).await.map_err(failure)? {
-            Ended::Stopped => Ok(ExitCode::SUCCESS),
-            Ended::ForKeys => Err(start_again(again, &[])),
+        match systemd.watch(running.until_signal(), || replica.with_state(|_| ())).await.map_err(failure)? {
+            ExitReason::Stopped => Ok(ExitCode::SUCCESS),
+            ExitReason::ForKeys => Err(start_again(again, &[])),
         }
     })
 }

@@ -6,8 +6,8 @@ use proto::json::{Ran, run_ms};
 use proto::v1;
 
 use crate::Global;
-use crate::agents::measured::{self, Measured, measure};
-use crate::agents::whereabouts::{PATIENCE, whereabouts};
+use crate::agents::measured::{self, NodeUsage, measure};
+use crate::agents::whereabouts::{AGENT_TIMEOUT, locate_output};
 use crate::array;
 use crate::connect::calls::{known, read_mode};
 use crate::connect::{client, runtime, times};
@@ -17,7 +17,7 @@ use crate::output::{self, Format};
 use crate::selectors::OneJob;
 use crate::texts::attempts::placement;
 use crate::texts::end::why_ended;
-use crate::texts::shape::{each_rank, wished};
+use crate::texts::shape::{each_rank, describe_shape};
 use crate::texts::waits::reason;
 use crate::texts::{again, draining, elsewhere, memory, resubmit, silence};
 use crate::words::{labelled, moment, numbered, quoted, signal_name, span};
@@ -49,10 +49,10 @@ pub fn run(args: Args, global: Global) -> Outcome {
     let (job, ran, output, uses, more) = runtime()?.block_on(async {
         let job_id = args.job.resolve(&client).await?;
         let job = client.get_job(v1::GetJobRequest { job_id, read }).await.map_err(|error| known(error, job_id))?;
-        let ran = if global.output == Format::Name { None } else { times::of(&client, &job).await };
+        let ran = if global.output == Format::Name { None } else { times::attempt_times(&client, &job).await };
         let (output, uses) = match global.output {
             Format::Name => (None, Vec::new()),
-            _ => tokio::join!(whereabouts(&client, &job), measure(&client, &job, PATIENCE)),
+            _ => tokio::join!(locate_output(&client, &job), measure(&client, &job, AGENT_TIMEOUT)),
         };
         let mut more = Vec::new();
         if global.output == Format::Table {
@@ -66,7 +66,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 }
             }
             more.extend(silence::lines(&client, &job).await);
-            more.extend(elsewhere::doubt(&client, &job).await.map(|told| ("Partner", told)));
+            more.extend(elsewhere::staleness_warning(&client, &job).await.map(|told| ("Partner", told)));
             more.extend(again::first_unstarted(&client, &job).await.map(|told| ("Not run", told)));
             more.extend(again::later(&client, &job).await.map(|later| ("Again as", later)));
             let tasks = again::lines(&client, &job).await;
@@ -77,7 +77,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
             }
             more.extend(output.iter().map(|output| ("Output", output.to_string())));
             more.extend(output.iter().filter_map(|output| output.cut_off(&job)).map(|told| ("Cut off", told)));
-            more.extend(draining::told(&client, &job).await.map(|told| ("Draining", told)));
+            more.extend(draining::drain_notice(&client, &job).await.map(|told| ("Draining", told)));
         }
         Ok::<_, Failure>((job, ran, output, uses, more))
     })?;
@@ -85,7 +85,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         Format::Json | Format::Jsonl => {
             let mut shown = proto::json::job_that_ran(&job, ran);
             shown["output"] = output.map_or(serde_json::Value::Null, |output| output.json());
-            shown["usage"] = uses.iter().map(Measured::json).collect();
+            shown["usage"] = uses.iter().map(NodeUsage::json).collect();
             output::json(&shown);
         }
         Format::Name => println!("{}", job.id),
@@ -132,7 +132,7 @@ impl Part {
     }
 }
 
-fn print(job: &v1::Job, ran: Option<Ran>, uses: &[Measured]) {
+fn print(job: &v1::Job, ran: Option<Ran>, uses: &[NodeUsage]) {
     let spec = job.spec.clone().unwrap_or_default();
     print_state(job, &spec.name);
     print_wishes(job, spec);
@@ -273,7 +273,7 @@ fn print_machines(shape: &v1::Shape) {
         nodelist,
         exclude,
     } = shape;
-    line("Shape", &wished(shape));
+    line("Shape", &describe_shape(shape));
     line("GPU types", if *mix_types { "may differ between its nodes" } else { "" });
     if *min_bandwidth_mbps > 0 {
         line("Bandwidth", &format!("at least {} among the GPUs of a node", output::bandwidth(*min_bandwidth_mbps)));

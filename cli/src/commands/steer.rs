@@ -14,7 +14,7 @@ use crate::connect::{client, runtime, user};
 use crate::exit::{Failure, Outcome};
 use crate::many;
 use crate::output::{self, Format};
-use crate::selectors::{JobRef, Jobs, Steer, Target, Tasks, UNSTARTED};
+use crate::selectors::{JobRef, Jobs, TaskAction, Target, Tasks, UNSTARTED};
 use crate::words::{counted, to_come};
 
 #[derive(Debug, clap::Args)]
@@ -45,12 +45,12 @@ pub enum Verb {
 
 /// What was changed: jobs by their ids, and tasks that may be none yet.
 #[derive(Debug, Default)]
-struct Done {
+struct ChangedJobs {
     jobs: Vec<u64>,
     tasks: Vec<String>,
 }
 
-impl Done {
+impl ChangedJobs {
     fn of(all: Vec<Self>) -> Self {
         let mut jobs: Vec<u64> = all.iter().flat_map(|done| &done.jobs).copied().collect();
         jobs.sort_unstable();
@@ -70,12 +70,12 @@ impl Verb {
     }
 
     /// `None` for a cancel.
-    fn steer(self) -> Option<Steer> {
+    fn steer(self) -> Option<TaskAction> {
         match self {
             Verb::Cancel => None,
-            Verb::Hold => Some(Steer::Hold),
-            Verb::Release => Some(Steer::Release),
-            Verb::Requeue => Some(Steer::Requeue),
+            Verb::Hold => Some(TaskAction::Hold),
+            Verb::Release => Some(TaskAction::Release),
+            Verb::Requeue => Some(TaskAction::Requeue),
         }
     }
 
@@ -109,7 +109,7 @@ impl Verb {
     }
 
     /// Afterwards.
-    fn told(self, jobs: usize) -> String {
+    fn result_message(self, jobs: usize) -> String {
         let what = match (self, jobs) {
             (Verb::Cancel, 1) => "is being cancelled",
             (Verb::Cancel, _) => "are being cancelled",
@@ -164,11 +164,11 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
             Some(jobs) => {
                 eprintln!("{} {jobs}.", verb.begin());
                 let (all, code) = many::change(found.targets, |target| change(&client, verb, target)).await;
-                eprintln!("{}", verb.told(all.len()));
-                (Done::of(all), code)
+                eprintln!("{}", verb.result_message(all.len()));
+                (ChangedJobs::of(all), code)
             }
             None => {
-                let mut work = Work { client: &client, verb, done: Done::default(), code: ExitCode::SUCCESS };
+                let mut work = Work { client: &client, verb, done: ChangedJobs::default(), code: ExitCode::SUCCESS };
                 work.each(found.targets).await;
                 (work.done, work.code)
             }
@@ -192,8 +192,8 @@ pub fn run(args: Args, verb: Verb, global: Global) -> Outcome {
 }
 
 /// One of many: a job, or some tasks of an array.
-async fn change(client: &Client, verb: Verb, target: Target) -> Result<Done, Failure> {
-    let mut done = Done::default();
+async fn change(client: &Client, verb: Verb, target: Target) -> Result<ChangedJobs, Failure> {
+    let mut done = ChangedJobs::default();
     let jobs = match target {
         Target::Job(job) => vec![job],
         Target::Tasks(some) => {
@@ -220,7 +220,7 @@ async fn change_tasks(client: &Client, verb: Verb, some: Tasks) -> Result<(Optio
 struct Work<'a> {
     client: &'a Client,
     verb: Verb,
-    done: Done,
+    done: ChangedJobs,
     code: ExitCode,
 }
 
@@ -376,14 +376,14 @@ mod tests {
 
     #[test]
     fn many_jobs_are_told_in_one_sentence() {
-        assert_eq!(Verb::Cancel.told(1), "1 job is being cancelled.");
-        assert_eq!(Verb::Hold.told(12), "12 jobs do not start until they are released.");
-        assert_eq!(Verb::Requeue.told(0), "0 jobs go back to their places in the queue.");
-        let tasks = Done { jobs: Vec::new(), tasks: vec!["17_5-9".to_owned()] };
-        let all = Done::of(vec![
-            Done { jobs: vec![22], ..Done::default() },
+        assert_eq!(Verb::Cancel.result_message(1), "1 job is being cancelled.");
+        assert_eq!(Verb::Hold.result_message(12), "12 jobs do not start until they are released.");
+        assert_eq!(Verb::Requeue.result_message(0), "0 jobs go back to their places in the queue.");
+        let tasks = ChangedJobs { jobs: Vec::new(), tasks: vec!["17_5-9".to_owned()] };
+        let all = ChangedJobs::of(vec![
+            ChangedJobs { jobs: vec![22], ..ChangedJobs::default() },
             tasks,
-            Done { jobs: vec![9], ..Done::default() },
+            ChangedJobs { jobs: vec![9], ..ChangedJobs::default() },
         ]);
         assert_eq!((all.jobs, all.tasks), (vec![9, 22], vec!["17_5-9".to_owned()]));
     }

@@ -10,14 +10,14 @@ use crate::Global;
 use crate::array;
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, user};
-use crate::exit::{Failure, Outcome, TIMED_OUT, UNWRITTEN, sentence};
+use crate::exit::{Failure, Outcome, TIMED_OUT, IO_ERROR, sentence};
 use crate::hints::{self, slips};
 use crate::job::submission::{refused, within_level};
 use crate::job::{JobArgs, directory, request_id, sweep};
-use crate::last_words::LastWords;
+use crate::last_words::InterruptMessage;
 use crate::output::{self, Format};
 use crate::peek::is_waiting;
-use crate::texts::accepted::{hopeless, launched_twice, many_gpus, retried, unlimited};
+use crate::texts::accepted::{infeasible_warning, launched_twice, many_gpus, retried, unlimited};
 use crate::texts::end;
 use crate::texts::why::lines;
 use crate::words::limited;
@@ -46,12 +46,12 @@ pub struct Args {
 }
 
 /// Retries of a submitted job that names none; `run` and `dev --` have none.
-const RETRIES: u32 = 3;
+const DEFAULT_RETRIES: u32 = 3;
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let user = user();
     let named = args.request_id.as_deref().map(|text| request_id::read(text, &user)).transpose()?;
-    let spec = args.job.cluster_spec(RETRIES)?;
+    let spec = args.job.cluster_spec(DEFAULT_RETRIES)?;
     let client = client(&global)?;
     runtime()?.block_on(async {
         let request_id = proto::request_id().to_vec();
@@ -64,7 +64,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
         }
         let again = submission.again();
         let mut words =
-            LastWords::are(&format!("ares: interrupted; the job may have been submitted. {}.", sentence(&again)));
+            InterruptMessage::install(&format!("ares: interrupted; the job may have been submitted. {}.", sentence(&again)));
         let reply = submission.submit().await?;
         words.change(&format!("ares: interrupted; job {} was submitted.", reply.job_id));
         submission.report(&reply, global.output).await
@@ -90,7 +90,7 @@ impl Submission<'_> {
             self.request_id = known.as_bytes().to_vec();
             self.is_named = true;
             if is_former {
-                self.spec = self.job.former_spec(RETRIES)?;
+                self.spec = self.job.former_spec(DEFAULT_RETRIES)?;
             }
         }
         self.job.by_its_clock(self.client, &mut self.spec).await?;
@@ -133,7 +133,7 @@ impl Submission<'_> {
         // A submission without a name has it with any replica, and is repeated by its printed id.
         let mut with_umask = without_umask.clone();
         proto::umask::export(&mut with_umask.body.get_or_insert_default().env);
-        for spec in then.into_iter().chain([without_umask, with_umask, self.job.former_spec(RETRIES)?]) {
+        for spec in then.into_iter().chain([without_umask, with_umask, self.job.former_spec(DEFAULT_RETRIES)?]) {
             if let Ok(reply) =
                 self.client.submit_job(v1::SubmitJobRequest { job: Some(Box::new(spec)), ..self.request() }).await
             {
@@ -190,7 +190,7 @@ impl Submission<'_> {
                 tell(job_id, &job_id.to_string())?;
                 if why.as_ref().is_some_and(|why| why.state == "SKIPPED") {
                     let request = v1::GetJobRequest { job_id, read: read_mode(false) };
-                    self.client.get_job(request).await.iter().for_each(end::tell);
+                    self.client.get_job(request).await.iter().for_each(end::report_job_end);
                     return Ok(ExitCode::SUCCESS);
                 }
                 self.tell_limit(has_reader);
@@ -200,14 +200,14 @@ impl Submission<'_> {
         // With the answer to why it waits, a user at a terminal has the same reason already.
         let is_told =
             format == Format::Table && has_reader && why.as_ref().is_some_and(|why| why.reason == reply.hopeless);
-        let warning = hopeless(reply, &self.spec, &format!("ares cancel {job_id}")).filter(|_| !is_told);
+        let warning = infeasible_warning(reply, &self.spec, &format!("ares cancel {job_id}")).filter(|_| !is_told);
         warning.iter().for_each(|warning| eprintln!("{warning}"));
         self.job.mail.unsent().iter().for_each(|unsent| eprintln!("{unsent}"));
         crate::job::mail::no_program(reply, &self.spec).iter().for_each(|warning| eprintln!("{warning}"));
         if is_waiting() {
             eprintln!("Job {job_id} does not get what is piped to this command: ares run passes input on.");
         }
-        hints::away(self.client, &self.spec).await.iter().for_each(|hint| eprintln!("{hint}"));
+        hints::local_program_hint(self.client, &self.spec).await.iter().for_each(|hint| eprintln!("{hint}"));
         Ok(ExitCode::SUCCESS)
     }
 
@@ -246,7 +246,7 @@ fn warn(spec: &v1::JobSpec) -> Result<(), Failure> {
         ))
         .advise("ares run passes on what is piped to it; or write the script to a file and name that"));
     }
-    let slips = hints::told(spec)?.into_iter().chain(spec.array.as_ref().and_then(array::alone));
+    let slips = hints::check_command(spec)?.into_iter().chain(spec.array.as_ref().and_then(array::single_task_hint));
     let slips = slips.chain(sweep::comments(&body)).chain(launched_twice(spec));
     slips.chain(unlimited(spec).map(str::to_owned)).for_each(|slip| eprintln!("{slip}"));
     Ok(())
@@ -267,7 +267,7 @@ fn explain(job_id: u64, spec: &v1::JobSpec, body: &v1::Body, why: Option<&v1::Wh
     }
     let starts_later = spec.hold || spec.begin_unix_ms > 0 || !spec.after.is_empty();
     let waits = why.is_some_and(|why| !why.code.is_empty() && why.parts.is_empty() && why.code != "SOON");
-    if let Some(later) = hints::later(body).filter(|_| starts_later || waits) {
+    if let Some(later) = hints::deferred_script_hint(body).filter(|_| starts_later || waits) {
         eprintln!("{later}");
     }
     let told = why.filter(|why| has_reader && !why.code.is_empty()).map(lines);
@@ -277,7 +277,7 @@ fn explain(job_id: u64, spec: &v1::JobSpec, body: &v1::Body, why: Option<&v1::Wh
 /// Prints the answer. The job is accepted by then, so its id is told even where stdout takes nothing.
 fn tell(job_id: u64, answer: &str) -> Result<(), Failure> {
     output::while_read(format!("{answer}\n").as_bytes()).map_err(|error| {
-        Failure::new(UNWRITTEN, format!("Job {job_id} was submitted; its id can't be written: {error}"))
+        Failure::new(IO_ERROR, format!("Job {job_id} was submitted; its id can't be written: {error}"))
     })
 }
 

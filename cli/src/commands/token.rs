@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use proto::{Client, v1};
 use serde_json::json;
-use trust::{AccessToken, draw_secret, hash};
+use trust::{AccessToken, generate_secret, hash};
 
 use crate::Global;
 use crate::connect::calls::read_mode;
@@ -73,7 +73,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 /// `request`: without its id and secret.
 fn create(request: v1::CreateTokenRequest, global: &Global) -> Outcome {
     let failed = |error: String| Failure::new(FAILURE, error);
-    let secret = draw_secret().map_err(|error| failed(error.to_string()))?;
+    let secret = generate_secret().map_err(|error| failed(error.to_string()))?;
     let secret_hash = hash(secret.as_bytes()).to_vec().into();
     let request = v1::CreateTokenRequest { request_id: proto::request_id(), secret_hash, ..request };
     let client: Client = client(global)?;

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use gpu_agent::discovery::machine::PcieClass;
-use gpu_agent::discovery::{self, Opened, Selection, Survey, matrix};
+use gpu_agent::discovery::{self, OpenBackend, Selection, Survey, matrix};
 use proto::json;
 use scheduling::bandwidth::BandwidthTable;
-use scheduling::choose::{Want, choose};
+use scheduling::choose::{GpuRequest, choose};
 use scheduling::links::{Mask, slots};
 use scheduling::predict::{gpu_list, predict};
 use scheduling::{Class, Nic, PciClass};
@@ -85,16 +85,16 @@ fn machine(gpus: Option<&str>) -> Result<Survey, Failure> {
 }
 
 /// This machine, or the simulated one that `gpus` or a variable names.
-pub fn opened(gpus: Option<&str>) -> Result<Opened, Failure> {
+pub fn opened(gpus: Option<&str>) -> Result<OpenBackend, Failure> {
     let mock = std::env::var("ARES_MOCK_GPU").ok();
     open(&Selection::parse(gpus, mock.as_deref()).map_err(|error| Failure::usage(error.to_string()))?)
 }
 
-fn open(selection: &Selection) -> Result<Opened, Failure> {
+fn open(selection: &Selection) -> Result<OpenBackend, Failure> {
     discovery::open(selection, "here", 0).map_err(|error| Failure::usage(error.to_string()))
 }
 
-fn survey(opened: &Opened) -> Result<Survey, Failure> {
+fn survey(opened: &OpenBackend) -> Result<Survey, Failure> {
     discovery::survey(opened.backend.as_ref()).map_err(|error| Failure::new(FAILURE, error.to_string()))
 }
 
@@ -150,15 +150,15 @@ fn free_mask(table: &BandwidthTable, free: Option<&[u8]>) -> Result<Mask, Failur
 }
 
 fn by_bandwidth(table: &BandwidthTable, free: Mask, gpus: u32) -> Result<Picked, Failure> {
-    let want = Want { gpus, several_nodes: false, min_mbps: 0 };
+    let want = GpuRequest { gpus, several_nodes: false, min_mbps: 0 };
     let choice = choose(table, free, want).map_err(|_| too_few(free, gpus))?;
     let among = among(table, free);
     Ok(Picked { set: choice.set, order: choice.order, why: predict(table, choice.set).text + &among, points: None })
 }
 
 fn by_points(table: &BandwidthTable, free: Mask, gpus: u32) -> Result<Picked, Failure> {
-    use scheduling::points::{MOST_GPUS, choose_by_points};
-    if table.links().gpus() > MOST_GPUS {
+    use scheduling::points::{MAX_SCORED_GPUS, choose_by_points};
+    if table.links().gpus() > MAX_SCORED_GPUS {
         let has = table.links().gpus();
         return Err(Failure::usage(format!(
             "--policy points takes machines of up to {MOST_GPUS} GPUs; this has {has}"
@@ -243,7 +243,7 @@ fn of_machine(gpus: Option<&str>, format: Format) -> Outcome {
 fn best_pair(machine: &Survey) -> Option<(Vec<u8>, String)> {
     let table = BandwidthTable::new(&class(machine));
     let all = table.links().all();
-    let choice = choose(&table, all, Want { gpus: 2, several_nodes: false, min_mbps: 0 }).ok()?;
+    let choice = choose(&table, all, GpuRequest { gpus: 2, several_nodes: false, min_mbps: 0 }).ok()?;
     let mut gpus = choice.order;
     gpus.sort_unstable();
     Some((gpus, predict(&table, choice.set).text))

@@ -17,7 +17,7 @@ use crate::needs::Needs;
 use crate::output::{self, Format};
 use crate::refusal::with_options;
 use crate::selectors::{JobRef, Jobs, Target, instead};
-use crate::texts::shape::{each_rank, wished};
+use crate::texts::shape::{each_rank, describe_shape};
 use crate::values::with_unit_ms;
 use crate::words::{counted, limited, span, spelled};
 
@@ -123,7 +123,7 @@ impl Limit {
 }
 
 /// What the jobs get.
-struct To<'a> {
+struct NewValues<'a> {
     limit: Option<Limit>,
     asked: &'a Changes,
     needs: &'a Needs,
@@ -137,7 +137,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
     runtime()?.block_on(async {
         let found = args.jobs.find(&client, false).await?;
         needs_level(&client, &[(true, "ares update", 2)]).await?;
-        let to = To { limit, asked: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
+        let to = NewValues { limit, asked: &args.to, needs: &args.needs, new: args.needs.read(&client).await? };
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
             eprintln!("{}", args.jobs.none_found());
@@ -161,7 +161,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 }
 
 /// Jobs that the user named one by one: each has its own message.
-async fn each(client: &Client, targets: Vec<Target>, to: &To<'_>) -> (Vec<u64>, ExitCode) {
+async fn each(client: &Client, targets: Vec<Target>, to: &NewValues<'_>) -> (Vec<u64>, ExitCode) {
     let (mut done, mut code) = (Vec::new(), ExitCode::SUCCESS);
     for target in targets {
         let changed = async {
@@ -179,7 +179,7 @@ async fn each(client: &Client, targets: Vec<Target>, to: &To<'_>) -> (Vec<u64>, 
     (done, code)
 }
 
-async fn change(client: &Client, target: Target, to: &To<'_>) -> Result<Vec<u64>, Failure> {
+async fn change(client: &Client, target: Target, to: &NewValues<'_>) -> Result<Vec<u64>, Failure> {
     let mut done = Vec::new();
     for job in jobs(client, target).await? {
         done.push(update(client, job, to).await?);
@@ -195,7 +195,7 @@ async fn jobs(client: &Client, target: Target) -> Result<Vec<JobRef>, Failure> {
 }
 
 /// Returns the job's id.
-async fn update(client: &Client, job: JobRef, to: &To<'_>) -> Result<u64, Failure> {
+async fn update(client: &Client, job: JobRef, to: &NewValues<'_>) -> Result<u64, Failure> {
     if let Some(array) = job.array().filter(|_| to.asked.array_limit.is_some()) {
         let advice = format!("ares update {array} --array-limit changes it");
         return Err(Failure::usage(format!("{job} is a task, and the limit is its array's")).advise(advice));
@@ -225,15 +225,15 @@ async fn update(client: &Client, job: JobRef, to: &To<'_>) -> Result<u64, Failur
 }
 
 /// Says what the job has now. It is changed, even if these calls fail.
-async fn tell(client: &Client, job: JobRef, to: &To<'_>) {
+async fn tell(client: &Client, job: JobRef, to: &NewValues<'_>) {
     let Ok(job_id) = job.resolve(client).await else { return };
     let Ok(now) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { return };
     if let Some((new, spec)) = to.new.as_ref().zip(now.spec.as_ref()) {
         asks(job, spec, new, &to.needs.partition).iter().for_each(|line| eprintln!("{line}"));
     }
     if to.limit.is_some() || !to.needs.partition.is_empty() {
-        let ran = times::of(client, &now).await.filter(|_| now.token != 0);
-        eprintln!("{}", told(job, &now, ran.map(|ran| ran.run_ms)));
+        let ran = times::attempt_times(client, &now).await.filter(|_| now.token != 0);
+        eprintln!("{}", time_limit_message(job, &now, ran.map(|ran| ran.run_ms)));
     }
     if let Some(most) = to.asked.array_limit {
         eprintln!("{}", at_a_time(job, most, now.array.map_or(0, |progress| progress.open)));
@@ -249,7 +249,7 @@ fn asks(name: JobRef, spec: &v1::JobSpec, new: &v1::NewNeeds, partitions: &[Stri
     let is_reshaped = v1::NewNeeds { constraint: None, parents: None, ..new.clone() } != v1::NewNeeds::default();
     let after: Vec<String> = spec.after.iter().map(crate::words::parent).collect();
     let lines = [
-        is_reshaped.then(|| format!("asks for {} now; for each rank {}", wished(&shape), each_rank(&shape))),
+        is_reshaped.then(|| format!("asks for {} now; for each rank {}", describe_shape(&shape), each_rank(&shape))),
         (!partitions.is_empty()).then(|| format!("is in partition {} now", partitions.join(","))),
         new.constraint.as_ref().map(|_| match shape.constraint.as_str() {
             "" => "has no constraint now".to_owned(),
@@ -301,7 +301,7 @@ fn refusal(job: JobRef, job_id: u64, error: proto::Error) -> Failure {
 }
 
 /// `ran_ms`: how long the current attempt has run.
-fn told(name: JobRef, job: &v1::Job, ran_ms: Option<i64>) -> String {
+fn time_limit_message(name: JobRef, job: &v1::Job, ran_ms: Option<i64>) -> String {
     let limit_ms = job.spec.as_ref().map_or(0, |spec| spec.limit_ms);
     let limit = limited(limit_ms);
     if job.array.is_some() {
@@ -360,7 +360,7 @@ mod tests {
             (7_200_000, None, "The time limit of job 7 is 2 h now."),
             (7_200_000, Some(3_600_000), "The time limit of job 7 is 2 h now, of which 1 h is left."),
         ] {
-            assert_eq!(told(name, &job(limit_ms), ran_ms), wanted);
+            assert_eq!(time_limit_message(name, &job(limit_ms), ran_ms), wanted);
         }
     }
 }

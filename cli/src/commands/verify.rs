@@ -31,10 +31,10 @@ pub struct Args {
 }
 
 /// A replica with a million jobs needs some seconds.
-const JUDGED_WITHIN: Duration = Duration::from_secs(120);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often a replica is asked that does not know the token: a follower learns of a new one a moment after the leader.
-const TRIES: u32 = 10;
-const AGAIN: Duration = Duration::from_millis(200);
+const MAX_ATTEMPTS: u32 = 10;
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub fn run(args: Args, global: Global) -> Outcome {
     match args.history {
@@ -44,7 +44,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
 }
 
 /// A member and its answer.
-type Answer = (v1::Member, Result<v1::VerifyStateReply, proto::Error>);
+type MemberResponse = (v1::Member, Result<v1::VerifyStateReply, proto::Error>);
 
 fn verify_cluster(global: &Global) -> Outcome {
     let client = client(global)?;
@@ -59,7 +59,7 @@ fn verify_cluster(global: &Global) -> Outcome {
 }
 
 /// The line for a sound cluster; otherwise the worst problem.
-fn verdict(answers: &[Answer]) -> Result<String, Failure> {
+fn verdict(answers: &[MemberResponse]) -> Result<String, Failure> {
     let judged: Vec<_> = answers.iter().filter_map(|(_, answer)| answer.as_ref().ok()).collect();
     let wrong = |what: String| Err(Failure::new(FAILURE, what).advise(KEEP_EVIDENCE));
     if let Some(reply) = judged.iter().find(|reply| !reply.broken.is_empty()) {
@@ -92,7 +92,7 @@ const KEEP_EVIDENCE: &str =
     "keep the replicas' directories, and report it with ares history export: this must not happen";
 
 /// Marks a point of the log, and asks every member to check its state there.
-async fn ask_all(client: &Client, has_token: bool) -> Result<Vec<Answer>, Failure> {
+async fn ask_all(client: &Client, has_token: bool) -> Result<Vec<MemberResponse>, Failure> {
     let request_id = proto::request_id();
     client.mark_state(v1::MarkStateRequest { request_id: request_id.clone() }).await?;
     let members = leader_status(client).await?.members;
@@ -111,11 +111,11 @@ async fn ask_all(client: &Client, has_token: bool) -> Result<Vec<Answer>, Failur
 /// A client that each replica knows as the same person, and the name of its new token.
 async fn with_token(client: &Client) -> Result<(Client, String), Failure> {
     let failed = |error: String| Failure::new(FAILURE, error);
-    let secret = trust::draw_secret().map_err(|error| failed(error.to_string()))?;
+    let secret = trust::generate_secret().map_err(|error| failed(error.to_string()))?;
     let request = v1::CreateTokenRequest {
         request_id: proto::request_id(),
         secret_hash: trust::hash(secret.as_bytes()).to_vec().into(),
-        lasts_ms: 2 * JUDGED_WITHIN.as_secs() * 1_000,
+        lasts_ms: 2 * VERIFY_TIMEOUT.as_secs() * 1_000,
         ..Default::default()
     };
     let made = client.create_token(request).await?;
@@ -128,19 +128,19 @@ async fn ask_each(
     client: &Client,
     members: Vec<v1::Member>,
     request: &v1::VerifyStateRequest,
-) -> Result<Vec<Answer>, Failure> {
+) -> Result<Vec<MemberResponse>, Failure> {
     let mut asked = JoinSet::new();
     for member in members {
         let (mut replica, request) = (AuditClient::new(client.transport(&member.api_addr)?), request.clone());
         asked.spawn(async move {
             let mut tries = 1;
             loop {
-                let answer = answer_of(&member.api_addr, JUDGED_WITHIN, replica.verify_state(request.clone())).await;
+                let answer = answer_of(&member.api_addr, VERIFY_TIMEOUT, replica.verify_state(request.clone())).await;
                 match answer {
-                    Err(error) if error.reason() == reason::LOGIN_NEEDED.name && tries < TRIES => tries += 1,
+                    Err(error) if error.reason() == reason::LOGIN_NEEDED.name && tries < MAX_ATTEMPTS => tries += 1,
                     answer => return (member, answer),
                 }
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         });
     }
@@ -151,7 +151,7 @@ async fn ask_each(
 
 const HEADS: [&str; 8] = ["REPLICA", "ADDRESS", "ENTRY", "REVISION", "JOBS", "LEASES", "DIGEST", "NOTE"];
 
-fn row((member, answer): &Answer) -> Row {
+fn row((member, answer): &MemberResponse) -> Row {
     let name = member.replica_id.to_string();
     match answer {
         Ok(reply) => {
@@ -230,13 +230,13 @@ fn print_fail(counterexample: &Counterexample, format: Format) {
 mod tests {
     use super::*;
 
-    fn answer(replica_id: u64, digest: &str) -> Answer {
+    fn answer(replica_id: u64, digest: &str) -> MemberResponse {
         let member = v1::Member { replica_id, ..Default::default() };
         let (digest, running_digest) = (digest.to_owned(), digest.to_owned());
         (member, Ok(v1::VerifyStateReply { replica_id, index: 9, digest, running_digest, ..Default::default() }))
     }
 
-    fn change(answer: &mut Answer, change: impl FnOnce(&mut v1::VerifyStateReply)) {
+    fn change(answer: &mut MemberResponse, change: impl FnOnce(&mut v1::VerifyStateReply)) {
         change(answer.1.as_mut().expect("it answered"));
     }
 
@@ -244,7 +244,7 @@ mod tests {
     fn only_equal_whole_answers_of_all_pass() {
         let good = || vec![answer(1, "aa"), answer(2, "aa"), answer(3, "aa")];
         assert!(verdict(&good()).expect("well").starts_with("PASS: all invariants hold on 3 replicas at entry 9"));
-        let failed = |answers: &[Answer], code: u8, text: &str| {
+        let failed = |answers: &[MemberResponse], code: u8, text: &str| {
             let failure = verdict(answers).expect_err(text);
             assert!(failure.code == code && failure.message.contains(text), "{}", failure.message);
             assert_eq!(code == UNAVAILABLE, failure.advice.contains("ares cluster status"), "{}", failure.advice);

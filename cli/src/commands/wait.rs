@@ -17,7 +17,7 @@ use crate::output;
 use crate::progress::{Progress, bar};
 use crate::selectors::{JobRef, Jobs, Target, spans};
 use crate::texts::attempts::{could_not_start, failed_otherwise};
-use crate::texts::end::{failed_rank, more_time, tell};
+use crate::texts::end::{failed_rank, more_time, report_job_end};
 use crate::texts::sinks::caveat;
 use crate::texts::{again, under_way, waits};
 use crate::values::duration_ms;
@@ -113,7 +113,7 @@ fn so_far(before: usize, all: usize, job: &v1::Job) -> String {
 async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
     const FAILED: [&str; 2] = ["FAILED", "TIMED_OUT"];
     /// Ranges of indexes that a line to copy has at most.
-    const NAMED: usize = 8;
+    const MAX_LISTED_RANGES: usize = 8;
     if let Some(progress) = job.array {
         if progress.failed + progress.timed_out == 0 {
             return None;
@@ -122,8 +122,8 @@ async fn output_of(client: &Client, job: &v1::Job) -> Option<String> {
         if let Some(told) = again::unstarted(client, job.id, tasks.first()?.first).await {
             return Some(format!("The first task that failed is {told}."));
         }
-        let which = if tasks.len() > NAMED { "the first failed tasks" } else { "failed tasks" };
-        let tasks = all_indexes(&tasks[..tasks.len().min(NAMED)]);
+        let which = if tasks.len() > MAX_LISTED_RANGES { "the first failed tasks" } else { "failed tasks" };
+        let tasks = all_indexes(&tasks[..tasks.len().min(MAX_LISTED_RANGES)]);
         return Some(format!(
             "ares logs -n 20 {}_{tasks} shows how the output of {which} ends{}.",
             job.id,
@@ -143,7 +143,7 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
     for (nth, job) in jobs.iter().enumerate() {
         let (job_id, mut last) = (job.resolve(&follower.client).await?, String::new());
         let see = |job: &v1::Job| match progress.has_reader() {
-            true => progress.tell(&so_far(nth, jobs.len(), job)),
+            true => progress.update(&so_far(nth, jobs.len(), job)),
             false if is_for_people => tell_wait(job, &mut last),
             false => {}
         };
@@ -158,7 +158,7 @@ async fn wait_for_all(follower: &Follower, jobs: &[JobRef], format: output::Form
             }
             output::Format::Jsonl => {}
             _ => {
-                tell(&job);
+                report_job_end(&job);
                 more_time(&job).iter().for_each(|told| eprintln!("{told}"));
                 failed_otherwise(&job).iter().for_each(|earlier| eprintln!("{earlier}"));
                 output_of(&follower.client, &job).await.iter().for_each(|told| eprintln!("{told}"));

@@ -28,17 +28,17 @@ pub fn run(args: OneJob, global: Global) -> Outcome {
         let job_id = args.job.resolve(&client).await?;
         let request = v1::WhyJobRequest { job_id, read: read_mode(args.stale) };
         let why = client.why_job(request).await.map_err(|error| known(error, job_id))?;
-        let asked = elsewhere::ask(&client, &why).await;
+        let asked = elsewhere::fetch_estimates(&client, &why).await;
         let mut more = elsewhere::lines(&asked, why.now_unix_ms);
         if global.output == Format::Table && why.code.is_empty() {
             let job = client.get_job(v1::GetJobRequest { job_id, ..Default::default() }).await.unwrap_or_default();
             more = silence::lines(&client, &job).await.iter().map(|(name, told)| row(name, told)).collect();
-            more.extend(draining::told(&client, &job).await.map(|told| row("Draining", &format!("{told}."))));
-            more.extend(enforced::told(&client, &job).await.iter().map(|told| row("Limits", told)));
+            more.extend(draining::drain_notice(&client, &job).await.map(|told| row("Draining", &format!("{told}."))));
+            more.extend(enforced::describe_limits(&client, &job).await.iter().map(|told| row("Limits", told)));
             more.extend(
                 job.lent.iter().map(|lent| row("Lent", &format!("to {}, as its job {}", lent.cluster, lent.job_id))),
             );
-            more.extend(elsewhere::doubt(&client, &job).await.map(|told| row("Partner", &told)));
+            more.extend(elsewhere::staleness_warning(&client, &job).await.map(|told| row("Partner", &told)));
             more.extend(again::first_unstarted(&client, &job).await.map(|told| row("Not run", &format!("{told}."))));
             more.extend(ended(&job));
         }

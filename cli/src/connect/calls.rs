@@ -10,7 +10,7 @@ use super::answer_of;
 use crate::exit::{Failure, NOT_FOUND};
 
 /// How long each replica has to answer, enough for a satellite link.
-pub const STATUS: Duration = Duration::from_secs(5);
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether a read waits until the replica knows all that was acknowledged before.
 pub fn read_mode(stale: bool) -> i32 {
@@ -54,7 +54,7 @@ pub async fn leader_status(client: &Client) -> Result<v1::StatusReply, Error> {
         return Ok(any);
     }
     // A leader that hangs must not hold up the command.
-    Ok(status_of(STATUS, client, &any.leader_addr).await.unwrap_or(any))
+    Ok(status_of(STATUS_TIMEOUT, client, &any.leader_addr).await.unwrap_or(any))
 }
 
 /// What one replica says of itself.

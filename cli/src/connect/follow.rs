@@ -12,9 +12,9 @@ use crate::exit::Failure;
 use crate::global::Global;
 
 /// Longer than any job.
-const WITHOUT_END: Duration = Duration::from_secs(100 * 365 * 86_400);
+const UNLIMITED_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 86_400);
 /// After this long without an answer the user is told.
-const NOTICE: Duration = Duration::from_secs(10);
+const NOTICE_DELAY: Duration = Duration::from_secs(10);
 
 pub struct Follower {
     pub client: Client,
@@ -27,7 +27,7 @@ impl Follower {
     pub fn new(client: &Client, global: &Global) -> Self {
         let then = match global.timeout {
             Some(_) => client.patience,
-            None => Patience { call: WITHOUT_END, ..client.patience },
+            None => Patience { call: UNLIMITED_TIMEOUT, ..client.patience },
         };
         Self { client: client.clone(), then, answered: Cell::new(false) }
     }
@@ -48,7 +48,7 @@ impl Follower {
         tokio::pin!(calling);
         let answer = tokio::select! {
             answer = &mut calling => answer,
-            () = tokio::time::sleep(NOTICE) => {
+            () = tokio::time::sleep(NOTICE_DELAY) => {
                 if self.answered.get() {
                     eprintln!("The cluster does not answer; job {job_id} goes on meanwhile. Waiting for the cluster.");
                 }

@@ -20,19 +20,19 @@ const VARIABLE: &str = "ARES_GATE";
 pub const REFUSED: &str = "! ";
 
 /// How long a gate has to begin again.
-const BEGINS: Duration = Duration::from_secs(2);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it has to answer: it may wait for a directory of accounts.
-const ANSWERS: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The answer to this command's first question; `None`: this machine has no gate.
-static SAID: OnceLock<Result<Option<String>, String>> = OnceLock::new();
+static FIRST_RESPONSE: OnceLock<Result<Option<String>, String>> = OnceLock::new();
 
 fn path() -> PathBuf {
     std::env::var_os(VARIABLE).filter(|path| !path.is_empty()).map_or_else(|| SOCKET.into(), PathBuf::from)
 }
 
 fn answer() -> &'static Result<Option<String>, String> {
-    SAID.get_or_init(|| {
+    FIRST_RESPONSE.get_or_init(|| {
         let path = path();
         if !path.exists() {
             return Ok(None);
@@ -45,20 +45,20 @@ fn ask(path: &Path) -> io::Result<String> {
     let began = Instant::now();
     let mut gate = loop {
         match UnixStream::connect(path) {
-            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && began.elapsed() < BEGINS => {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && began.elapsed() < RESTART_TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(50));
             }
             connected => break connected?,
         }
     };
-    gate.set_read_timeout(Some(ANSWERS))?;
+    gate.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
     let mut text = String::new();
     gate.read_to_string(&mut text)?;
     if text.ends_with('\n') { Ok(text) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }
 
 /// What the gate says to this command; `None`: there is none, or it does not answer.
-pub fn said() -> Option<&'static str> {
+pub fn cached_response() -> Option<&'static str> {
     answer().as_ref().ok()?.as_deref()
 }
 
@@ -73,8 +73,8 @@ pub fn servers() -> Result<Option<&'static str>, Failure> {
 }
 
 /// The failure of a command. If it lacked a token, and the gate did not answer when it asked for a pass, this says so.
-pub fn explained(failure: Failure) -> Failure {
-    match SAID.get() {
+pub fn explain_failure(failure: Failure) -> Failure {
+    match FIRST_RESPONSE.get() {
         Some(Err(why)) => without(failure, why),
         _ => failure,
     }
@@ -98,7 +98,7 @@ pub fn refusal<'a>(said: &'a str, servers: &[String]) -> Option<&'a str> {
 
 /// Another pass, for a command that has outlived the one that the gate gave it.
 pub fn renewed() -> Option<AccessToken> {
-    SAID.get()?.as_ref().ok()?.as_ref()?;
+    FIRST_RESPONSE.get()?.as_ref().ok()?.as_ref()?;
     ask(&path()).ok()?.split_once(' ')?.1.parse().ok()
 }
 

@@ -6,10 +6,10 @@ use crate::exit::{CONFLICT, Failure};
 
 /// An option that earlier releases would silently ignore: whether it is given, its name, and the feature level that it
 /// needs.
-pub type Newer = (bool, &'static str, u32);
+pub type GatedOption = (bool, &'static str, u32);
 
 /// Refuses given options that the cluster would silently ignore.
-pub async fn needs_level(client: &Client, newer: &[Newer]) -> Result<(), Failure> {
+pub async fn needs_level(client: &Client, newer: &[GatedOption]) -> Result<(), Failure> {
     if newer.iter().any(|(is_given, ..)| *is_given) { check_level(level(client).await?, newer) } else { Ok(()) }
 }
 
@@ -18,7 +18,7 @@ pub async fn level(client: &Client) -> Result<u32, Failure> {
     Ok(client.status(v1::StatusRequest {}).await?.level.max(1))
 }
 
-pub fn check_level(level: u32, newer: &[Newer]) -> Result<(), Failure> {
+pub fn check_level(level: u32, newer: &[GatedOption]) -> Result<(), Failure> {
     let too_new = newer.iter().find(|(is_given, _, needed)| *is_given && *needed > level);
     let Some((_, option, needed)) = too_new else { return Ok(()) };
     let what = format!("{option} needs feature level {needed}, the cluster uses {level}");

@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use gpu_agent::agent::attempts::present_ca;
+use gpu_agent::agent::attempts::read_current_ca;
 use gpu_agent::shim::contain::ATTEMPT_DIR;
 use trust::{AccessToken, Ca};
 
@@ -27,8 +27,8 @@ pub fn token(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, 
         return Ok(None);
     }
     // A job that names another cluster does not mean its pass.
-    if let Some(token) = given()?.filter(|token| !token.is_pass() || ca == Some(present(token.ca))) {
-        return match ca.filter(|ca| *ca != present(token.ca)) {
+    if let Some(token) = given()?.filter(|token| !token.is_pass() || ca == Some(current_ca(token.ca))) {
+        return match ca.filter(|ca| *ca != current_ca(token.ca)) {
             None => Ok(Some(token)),
             Some(_) => Err(Failure::usage("the access token is another cluster's than ARES_CA names")
                 .advise("unset ARES_CA, or set ARES_TOKEN to a token of that cluster")),
@@ -44,7 +44,7 @@ pub fn token(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, 
 
 /// The pass of this account, if the machine's gate belongs to the cluster of these servers.
 fn vouched(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, Failure> {
-    let Some(said) = gate::said() else { return Ok(None) };
+    let Some(said) = gate::cached_response() else { return Ok(None) };
     if let Some(token) = kept(said, servers, ca) {
         return Ok(Some(token));
     }
@@ -55,8 +55,8 @@ fn vouched(servers: &[String], ca: Option<Ca>) -> Result<Option<AccessToken>, Fa
 }
 
 /// The CA in the place of this one, if the cluster got another one while this program's job ran.
-pub fn present(ca: Ca) -> Ca {
-    std::env::var_os(ATTEMPT_DIR).map_or(ca, |attempt| present_ca(Path::new(&attempt), ca))
+pub fn current_ca(ca: Ca) -> Ca {
+    std::env::var_os(ATTEMPT_DIR).map_or(ca, |attempt| read_current_ca(Path::new(&attempt), ca))
 }
 
 /// What the program's environment gives it.
@@ -89,7 +89,7 @@ fn kept(text: &str, servers: &[String], ca: Option<Ca>) -> Option<AccessToken> {
 }
 
 /// Keeps a token for the commands of this user.
-pub fn keep(servers: &[String], token: &AccessToken) -> Result<PathBuf, Failure> {
+pub fn save_token(servers: &[String], token: &AccessToken) -> Result<PathBuf, Failure> {
     write(LOGIN, &format!("{} {}\n", servers.join(","), token.expose()))
 }
 

@@ -45,7 +45,7 @@ pub fn client_with_token(global: &Global, join_token: &Secret) -> Result<Client,
 /// The CA of the secure cluster that a client talks to: that of ARES_CA, else the user's own setting.
 pub fn users_ca() -> Result<Option<Ca>, Failure> {
     let named = settings::chosen(Key::Ca)?.map(|named| parse_ca("ARES_CA, ares config ca", &named)).transpose()?;
-    Ok(named.map(login::present))
+    Ok(named.map(login::current_ca))
 }
 
 /// The CA of a replica or an agent: ARES_CA alone, since a daemon's cluster is not that of the user who starts it.
@@ -65,8 +65,8 @@ pub fn client_of(global: &Global, join_token: &Secret, ca: Option<Ca>) -> Result
     let token = login::token(&servers, ca)?;
     let identity = holding(token.as_ref(), ca, Identity::new(cluster_id(global)?, join_token.expose())?)?;
     let identity = identity.named(&user());
-    let (known, given) = (replicas::known(&servers), servers.clone());
-    let keep = Box::new(move |members: &proto::Members| replicas::keep(&given, members));
+    let (known, given) = (replicas::load_cached(&servers), servers.clone());
+    let keep = Box::new(move |members: &proto::Members| replicas::save(&given, members));
     let mut client = Client::following(servers, identity, known, keep);
     let call = timeout(global);
     client.patience = Patience { call, attempt: call.min(Duration::from_secs(5)) };
@@ -85,7 +85,7 @@ pub fn known_to(servers: &[String], ca: Option<Ca>, identity: Identity) -> Resul
 
 fn holding(token: Option<&AccessToken>, ca: Option<Ca>, identity: Identity) -> Result<Identity, Failure> {
     Ok(match token {
-        Some(token) => identity.trusting(tls(Some(login::present(token.ca)))?).holding(token),
+        Some(token) => identity.trusting(tls(Some(login::current_ca(token.ca)))?).holding(token),
         None => identity.trusting(tls(ca)?),
     })
 }
@@ -98,7 +98,7 @@ pub fn reachable(client: &Client) -> Vec<String> {
 
 /// Encryption for a program without a certificate.
 pub fn tls(ca: Option<Ca>) -> Result<Option<Tls>, Failure> {
-    ca.map(Tls::of_client).transpose().map_err(|error| Failure::new(FAILURE, error.to_string()))
+    ca.map(Tls::for_client).transpose().map_err(|error| Failure::new(FAILURE, error.to_string()))
 }
 
 /// How long a call may take.
@@ -149,8 +149,8 @@ fn own_replica(file: &Path) -> Option<String> {
 
 /// The default, with a warning if the user's settings may have named another one.
 fn default_server() -> &'static str {
-    static TOLD: Once = Once::new();
-    TOLD.call_once(|| settings::emptied().iter().for_each(|told| eprintln!("{DEFAULT_SERVER} is asked: {told}.")));
+    static WARN_ONCE: Once = Once::new();
+    WARN_ONCE.call_once(|| settings::emptied().iter().for_each(|told| eprintln!("{DEFAULT_SERVER} is asked: {told}.")));
     DEFAULT_SERVER
 }
 

@@ -16,16 +16,16 @@ fn dir() -> Option<PathBuf> {
 }
 
 /// The newest members that are kept for these addresses.
-pub fn known(servers: &[String]) -> Option<Members> {
+pub fn load_cached(servers: &[String]) -> Option<Members> {
     let dir = dir()?;
     read(&dir, servers)
 }
 
 /// How long a command waits for the file: the user's home may hang.
-const PATIENCE: Duration = Duration::from_millis(200);
+const FILE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Keeps the members for all of these addresses. A failed write is harmless, since the next answer names them again.
-pub fn keep(servers: &[String], members: &Members) {
+pub fn save(servers: &[String], members: &Members) {
     let Some(dir) = dir() else { return };
     let (servers, members) = (servers.to_vec(), members.clone());
     let (done, kept) = mpsc::channel();
@@ -35,7 +35,7 @@ pub fn keep(servers: &[String], members: &Members) {
         }
         let _ = done.send(());
     });
-    let _ = kept.recv_timeout(PATIENCE);
+    let _ = kept.recv_timeout(FILE_TIMEOUT);
 }
 
 fn read(dir: &Path, servers: &[String]) -> Option<Members> {

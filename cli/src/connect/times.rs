@@ -4,7 +4,7 @@ pub use proto::json::Clock;
 use proto::json::Ran;
 use proto::{Client, v1};
 
-pub async fn of(client: &Client, job: &v1::Job) -> Option<Ran> {
+pub async fn attempt_times(client: &Client, job: &v1::Job) -> Option<Ran> {
     match &job.result {
         Some(_) => Ran::of_ended(job),
         None => Clock::ask(client).await?.ran(job),

@@ -5,7 +5,7 @@ use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use gpu_agent::shim::record::replace;
+use gpu_agent::shim::record::write_atomically;
 use proto::{Client, Identity, v1};
 use serde::{Deserialize, Serialize};
 use trust::{Ca, Invitation, Key, from_hex, hex};
@@ -47,11 +47,11 @@ impl Kept {
     }
 
     fn write(&self, dir: &Path) -> io::Result<()> {
-        replace(&file(dir), &serde_json::to_vec_pretty(self)?, true)
+        write_atomically(&file(dir), &serde_json::to_vec_pretty(self)?, true)
     }
 
     /// Notes the cluster's replicas for the next start.
-    pub fn note(&self, servers: &[String], dir: &Path) -> io::Result<()> {
+    pub fn save_servers(&self, servers: &[String], dir: &Path) -> io::Result<()> {
         Self { servers: servers.to_vec(), ..self.clone() }.write(dir)
     }
 

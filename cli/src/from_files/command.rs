@@ -14,7 +14,7 @@ use crate::retyped::here;
 /// A script that came from a pipe.
 const PIPED: &str = "script";
 /// Larger files are data, and not read.
-const BYTES: u64 = 4 << 20;
+const MAX_SCRIPT_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, Default)]
 pub struct Command {
@@ -70,7 +70,7 @@ impl Command {
         }
         let by_itself = command_of(script, &here()).unwrap_or_else(|| script.to_owned());
         let is_program = first_line(path).is_some_and(|line| line.starts_with(b"\x7fELF"));
-        if is_program || path.metadata().is_ok_and(|file| file.is_file() && file.len() > BYTES) {
+        if is_program || path.metadata().is_ok_and(|file| file.is_file() && file.len() > MAX_SCRIPT_BYTES) {
             return Err(Failure::usage(format!("{script} is no script"))
                 .advise(format!("a program is started behind --: ares {verb} -- {by_itself}")));
         }

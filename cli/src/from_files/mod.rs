@@ -15,7 +15,7 @@ use clap::error::{ContextKind, ContextValue};
 use crate::excerpt::Source;
 use crate::exit::{Failure, in_one_line};
 use crate::job;
-use crate::lines::{Found, Wish, goes_before, merged, wishes};
+use crate::lines::{ScriptDirectives, Directive, goes_before, merged, parse_directives};
 use crate::options::Line;
 use crate::settings::Start;
 use command::Command;
@@ -23,29 +23,29 @@ use table::JobFile;
 
 /// A command line with what files add to it.
 #[derive(Debug, Default)]
-pub struct Completed {
+pub struct ExpandedArgs {
     pub words: Vec<OsString>,
     /// The text of the script that travels with the job; empty = none.
     pub script: String,
     /// What the user should know about the lines of a script.
     pub remarks: Vec<String>,
     /// What each file says.
-    files: Vec<(Source, Vec<Wish>)>,
+    files: Vec<(Source, Vec<Directive>)>,
 }
 
 /// Completes what the user typed. Words that can't be read are left to the parser that comes next.
-pub fn completed(typed: Vec<OsString>) -> Result<Completed, Failure> {
+pub fn expand_args(typed: Vec<OsString>) -> Result<ExpandedArgs, Failure> {
     let words: Option<Vec<String>> = typed.iter().map(|word| word.to_str().map(str::to_owned)).collect();
     let line = words.as_deref().and_then(Line::read);
     match (&words, line) {
-        (Some(words), Some(line)) => Ok(with_files(words, &line)?.unwrap_or_else(|| Completed::of(typed))),
-        _ => Ok(Completed::of(typed)),
+        (Some(words), Some(line)) => Ok(with_files(words, &line)?.unwrap_or_else(|| ExpandedArgs::of(typed))),
+        _ => Ok(ExpandedArgs::of(typed)),
     }
 }
 
 /// `None`: no file adds anything.
-fn with_files(words: &[String], line: &Line) -> Result<Option<Completed>, Failure> {
-    let said = line.said(words);
+fn with_files(words: &[String], line: &Line) -> Result<Option<ExpandedArgs>, Failure> {
+    let said = line.parsed_options(words);
     let values = |name: &str| {
         let named = said.iter().filter(|one| one.name() == name).filter_map(|one| one.value.clone());
         named.collect::<Vec<_>>()
@@ -67,15 +67,15 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<Completed>, Failur
     let names: Vec<String> = said.iter().map(|one| one.name().to_owned()).collect();
     let left_out: Vec<String> =
         values("leave-out").iter().flat_map(|names| names.split(',')).map(str::to_owned).collect();
-    let Found { wishes, mut remarks } = match &command.script {
-        Some(script) => wishes(script, &names, &left_out)?,
-        None => Found::default(),
+    let ScriptDirectives { wishes, mut remarks } = match &command.script {
+        Some(script) => parse_directives(script, &names, &left_out)?,
+        None => ScriptDirectives::default(),
     };
     if names.iter().any(|name| name == "quiet") {
         remarks.clear();
     }
     let script = command.script.clone().map(|script| (script, wishes));
-    let files: Vec<(Source, Vec<Wish>)> = file.into_iter().chain(script).collect();
+    let files: Vec<(Source, Vec<Directive>)> = file.into_iter().chain(script).collect();
     for (source, wishes) in &files {
         wishes.iter().try_for_each(|wish| judge(source, wish))?;
     }
@@ -92,26 +92,26 @@ fn with_files(words: &[String], line: &Line) -> Result<Option<Completed>, Failur
         .chain(command.words);
     let words = completed.map(OsString::from).collect();
     let script = command.script.map(|script| script.text).unwrap_or_default();
-    Ok(Some(Completed { words, script, remarks, files }))
+    Ok(Some(ExpandedArgs { words, script, remarks, files }))
 }
 
 /// Judges an option by itself, so that its refusal can name the place.
-fn judge(source: &Source, wish: &Wish) -> Result<(), Failure> {
+fn judge(source: &Source, wish: &Directive) -> Result<(), Failure> {
     let words = wish.words.iter().map(String::as_str).chain(["--", "true"]);
     let judged = match job::read(words) {
         Ok(job) => job.spec(0, Some(Start::Fresh)).map(drop),
         Err(error) => Err(Failure::usage(in_one_line(&error))),
     };
-    judged.map_err(|failure| source.wrong(&wish.at, failure.message).advise(failure.advice))
+    judged.map_err(|failure| source.error_at(&wish.at, failure.message).advise(failure.advice))
 }
 
-impl Completed {
+impl ExpandedArgs {
     fn of(typed: Vec<OsString>) -> Self {
         Self { words: typed, ..Self::default() }
     }
 
     /// The parser's refusal with the place in a file, if it is about an option there.
-    pub fn explained(&self, error: &clap::Error) -> Option<Failure> {
+    pub fn locate_error(&self, error: &clap::Error) -> Option<Failure> {
         let named = match error.get(ContextKind::InvalidArg)? {
             ContextValue::String(one) => std::slice::from_ref(one),
             ContextValue::Strings(all) => all.as_slice(),
@@ -123,7 +123,7 @@ impl Completed {
             let mut files = self.files.iter().rev();
             files.find_map(|(source, wishes)| {
                 let wish = wishes.iter().rev().find(|wish| wish.option == name)?;
-                Some(source.wrong(&wish.at, in_one_line(error)))
+                Some(source.error_at(&wish.at, in_one_line(error)))
             })
         })
     }
@@ -143,12 +143,12 @@ mod tests {
             std::fs::write(dir.path().join(name), text).expect("a file");
         }
         let words = shlex::split(&format!("ares {}", typed.replace("HERE", &here))).expect("whole quotes");
-        let completed = completed(words.into_iter().map(OsString::from).collect());
+        let completed = expand_args(words.into_iter().map(OsString::from).collect());
         let completed = completed.map_err(|failure| {
             format!("{}. {}\n{}", failure.message, failure.advice, failure.excerpt).replace(&here, "HERE")
         })?;
         let words: Vec<String> = completed.words[1..].iter().map(|word| word.to_string_lossy().into_owned()).collect();
-        crate::Cli::try_parse_from(&completed.words).map_err(|error| match completed.explained(&error) {
+        crate::Cli::try_parse_from(&completed.words).map_err(|error| match completed.locate_error(&error) {
             Some(failure) => failure.message.replace(&here, "HERE"),
             None => error.to_string(),
         })?;

@@ -7,7 +7,7 @@ use trace_simulator::dice::Dice;
 use super::table::JobFile;
 use crate::excerpt::Source;
 use crate::exit::Failure;
-use crate::lines::wishes;
+use crate::lines::parse_directives;
 use crate::words::quoted;
 
 /// The mark of a line, a form of an option there, and the option of Ares that it stands for.
@@ -96,7 +96,7 @@ fn a_script_asks_for_what_was_written_in_any_form() {
         fs::write(&path, saved(&text, &mut dice)).expect("a file");
         let source = Source::read(&path.display().to_string()).unwrap_or_else(|refusal| panic!("{seed}: {refusal:?}"));
         assert_eq!(source.text, text, "seed {seed}");
-        let found = wishes(&source, &[], &[]).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal:?}\n{text}"));
+        let found = parse_directives(&source, &[], &[]).unwrap_or_else(|refusal| panic!("seed {seed}: {refusal:?}\n{text}"));
         let mut words: Vec<String> = found.wishes.into_iter().flat_map(|wish| wish.words).collect();
         words.sort();
         wanted.sort();
@@ -114,7 +114,7 @@ fn no_text_breaks_the_reading() {
     for seed in 0..300 {
         let mut dice = Dice::new(seed);
         let text = broken(draw(&mut dice).0.replacen("#!/bin/sh\n", LINES, 1), &mut dice);
-        judge(wishes(&Source { name: "job.sh".into(), text: text.clone() }, &[], &[]), seed, &text);
+        judge(parse_directives(&Source { name: "job.sh".into(), text: text.clone() }, &[], &[]), seed, &text);
         let text = broken(FILE.to_owned(), &mut dice);
         fs::write(&path, &text).expect("a file");
         judge(JobFile::read(&path.display().to_string()), seed, &text);

@@ -6,7 +6,7 @@ use toml::de::{DeTable, DeValue};
 use crate::excerpt::Source;
 use crate::exit::Failure;
 use crate::job::definitions;
-use crate::lines::{ADDED, Wish};
+use crate::lines::{ADDED, Directive};
 use crate::options::{nearest, typed};
 
 /// Options that are about files of the command line.
@@ -15,7 +15,7 @@ const NO_KEYS: [&str; 3] = ["file", "leave-out", "help"];
 #[derive(Debug, Default)]
 pub struct JobFile {
     pub source: Source,
-    pub wishes: Vec<Wish>,
+    pub wishes: Vec<Directive>,
     /// The words of the command, or a script with its arguments.
     pub command: Vec<String>,
     pub script: Vec<String>,
@@ -32,7 +32,7 @@ impl JobFile {
     fn fill(&mut self, source: &Source) -> Result<(), Failure> {
         let table = DeTable::parse(&source.text).map_err(|error| {
             source
-                .wrong(&error.span().unwrap_or(0..1), error.message())
+                .error_at(&error.span().unwrap_or(0..1), error.message())
                 .advise("write KEY = VALUE, with texts in plain quotes, such as time-limit = \"2h\"")
         })?;
         let definitions = definitions();
@@ -45,14 +45,14 @@ impl JobFile {
                 "output" => "stdout".to_owned(),
                 name => name.to_owned(),
             };
-            let wrong = |what: String| source.wrong(&at, what);
+            let wrong = |what: String| source.error_at(&at, what);
             match name.as_str() {
                 "command" => self.command = words(&name, value.get_ref()).map_err(wrong)?,
                 "script" => self.script = words(&name, value.get_ref()).map_err(wrong)?,
                 _ => {
                     let Some(option) = keys(&definitions).find(|option| option.get_long() == Some(name.as_str()))
                     else {
-                        let failure = source.wrong(&key.span(), format!("there is no key {:?}", key.get_ref()));
+                        let failure = source.error_at(&key.span(), format!("there is no key {:?}", key.get_ref()));
                         return Err(match nearest(keys(&definitions), &name) {
                             Some(near) => failure.advise(format!("did you mean {near}?")),
                             None => failure.advise("each option that describes a job is a key: ares help submit"),
@@ -62,7 +62,7 @@ impl JobFile {
                         DeValue::Table(table) if ADDED.contains(&name.as_str()) => pairs(&name, table),
                         value => typed(option, &name, value),
                     };
-                    self.wishes.push(Wish { option: name.clone(), words: words.map_err(wrong)?, at: at.clone() });
+                    self.wishes.push(Directive { option: name.clone(), words: words.map_err(wrong)?, at: at.clone() });
                 }
             }
         }

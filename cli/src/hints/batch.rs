@@ -4,20 +4,20 @@ use std::io::Read;
 use std::path::Path;
 
 use crate::excerpt::Source;
-use crate::lines::{Wish, goes_before, has_some, wishes};
+use crate::lines::{Directive, goes_before, has_some, parse_directives};
 use crate::options::Line;
 use crate::words::quoted;
 
 /// `options`: the command line up to the job's command. If it says all that the lines ask for, there is nothing to tell.
-pub fn told(script: &str, path: &Path, options: &[String]) -> Option<String> {
+pub fn directives_hint(script: &str, path: &Path, options: &[String]) -> Option<String> {
     // The lines stand before the first command, so the beginning of the file is enough.
     let source = Source { name: script.to_owned(), text: beginning(path, 8_192)? };
     let mark = has_some(&source.text)?;
     let line = Line::read(options);
-    let said = line.as_ref().map(|line| line.said(options)).unwrap_or_default();
+    let said = line.as_ref().map(|line| line.parsed_options(options)).unwrap_or_default();
     let names: Vec<String> = said.iter().map(|one| one.name().to_owned()).collect();
-    let is_said = |wish: &Wish| line.as_ref().is_some_and(|line| goes_before(line, &said, wish));
-    if wishes(&source, &names, &[]).is_ok_and(|found| found.wishes.iter().all(is_said)) {
+    let is_said = |wish: &Directive| line.as_ref().is_some_and(|line| goes_before(line, &said, wish));
+    if parse_directives(&source, &names, &[]).is_ok_and(|found| found.wishes.iter().all(is_said)) {
         return None;
     }
     let verb = line.as_ref().map_or("submit", |line| options[line.verb].as_str());
@@ -43,7 +43,7 @@ mod tests {
         let path = dir.path().join("job.sh");
         let told = |lines: &str, typed: &str| {
             std::fs::write(&path, format!("#!/bin/sh\n{lines}\ntrue\n")).unwrap();
-            told("./job.sh", &path, &shlex::split(typed).unwrap()).unwrap_or_default()
+            directives_hint("./job.sh", &path, &shlex::split(typed).unwrap()).unwrap_or_default()
         };
         let hint = "./job.sh has #SBATCH lines, which are not read behind --. Without it they are: ares run ./job.sh";
         assert_eq!(told("#SBATCH --gres=gpu:2 -t 10", "ares run --gpus 2"), hint);

@@ -12,7 +12,7 @@ pub fn has_some(body: &v1::Body) -> bool {
 }
 
 /// `file`: the name and text of the job's script; `text_of`: the text of another file, if it is here.
-pub fn told(body: &v1::Body, file: Option<(&str, &str)>, text_of: &dyn Fn(&str) -> Option<String>) -> Option<String> {
+pub fn sweep_hint(body: &v1::Body, file: Option<(&str, &str)>, text_of: &dyn Fn(&str) -> Option<String>) -> Option<String> {
     let attached = body.attached.as_ref().filter(|_| has_some(body))?;
     let words = if attached.json_items { "the words of its element" } else { "the words of its line" };
     if plain(&body.argv).any(|word| word.contains("{}") && !word.contains([' ', '\n', '('])) {
@@ -83,9 +83,9 @@ mod tests {
             let attached = Some(v1::Attached { items: "0.1 7".into(), ..Default::default() });
             let body = v1::Body { argv: shlex::split(line).unwrap(), attached, ..Default::default() };
             let file = (!script.is_empty()).then_some((line, script));
-            let hint = told(&body, file, &text_of).unwrap_or_default();
+            let hint = sweep_hint(&body, file, &text_of).unwrap_or_default();
             assert!(hint.starts_with(wanted) && hint.is_empty() == wanted.is_empty(), "{line}: {hint}");
-            assert_eq!(told(&v1::Body { attached: None, ..body }, file, &text_of), None, "no sweep");
+            assert_eq!(sweep_hint(&v1::Body { attached: None, ..body }, file, &text_of), None, "no sweep");
         }
     }
 }

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use gpu_agent::agent::environment::{OF_RANKS, OURS};
+use gpu_agent::agent::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
 
 use crate::script::{code, is_part};
 
 /// The hint about a script. `own`: variables of the user that no machine sets by itself; `env`: those of the job.
-pub fn told(
+pub fn missing_variables_hint(
     name: &str,
     text: &str,
     is_of_a_shell: bool,
@@ -17,7 +17,7 @@ pub fn told(
 ) -> Option<String> {
     let read = if is_of_a_shell { by_a_shell(text) } else { by_python(text) };
     let is_lacking = |name: &&str| {
-        own.contains(*name) && !env.contains_key(*name) && !OURS.contains(name) && !OF_RANKS.contains(name)
+        own.contains(*name) && !env.contains_key(*name) && !RESERVED_VARIABLES.contains(name) && !RANK_VARIABLES.contains(name)
     };
     let lacking: Vec<&str> = read.into_iter().filter(is_lacking).collect();
     let them = if lacking.len() == 1 { "it" } else { "them" };
@@ -130,7 +130,7 @@ mod tests {
             ("os.environ['DATA'] = '1'; os.environ.get('SCRATCH', 'x')", false, "--export SCRATCH passes it on."),
             ("os.environ['DATA'] = '1'; os.environ['SEED']", false, ""),
         ] {
-            let told = told("job.sh", text, is_of_a_shell, &own, &env).unwrap_or_default();
+            let told = missing_variables_hint("job.sh", text, is_of_a_shell, &own, &env).unwrap_or_default();
             assert!(told.ends_with(wanted) && told.is_empty() == wanted.is_empty(), "{text}: {told}");
         }
     }

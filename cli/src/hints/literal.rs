@@ -1,9 +1,9 @@
 //! Finds a job's variables in the plain words of its command. No shell expands them there, so each task of an array
 //! would get the same words.
 
-use gpu_agent::agent::environment::{OF_RANKS, OURS};
+use gpu_agent::agent::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
 
-use super::slurm::ours;
+use super::slurm::ares_variable;
 use crate::script::{self, named, plain};
 use crate::words::quoted;
 
@@ -11,7 +11,7 @@ const INDEX: &str = "$ARES_TASK_INDEX";
 
 /// The hint about such a command. It ends with the corrected command line, without a full stop so that it can be
 /// copied.
-pub fn told(argv: &[String], is_array: bool) -> Option<String> {
+pub fn unexpanded_variables_hint(argv: &[String], is_array: bool) -> Option<String> {
     let has_script = script::scripts(argv).next().is_some();
     let told = match has_script {
         true => beside_script(argv),
@@ -47,7 +47,7 @@ fn stays(argv: &[String]) -> Option<String> {
 /// The hint about the same in the options before the command, such as `--env 'SEED=$ARES_TASK_INDEX'`.
 pub fn in_options(options: &[String]) -> Option<String> {
     let name = options.iter().find_map(|word| variable(word))?;
-    let known = ours(name).unwrap_or(name);
+    let known = ares_variable(name).unwrap_or(name);
     Some(format!(
         "No shell reads the options, so ${name} stays as it is there. In the job's command sh -c '... ${known}' has its value."
     ))
@@ -55,7 +55,7 @@ pub fn in_options(options: &[String]) -> Option<String> {
 
 /// The hint about an array whose program, with this name and text, does not read its task's index, and whose command
 /// does not pass it on. The user's own shell leaves out a variable that is not set there.
-pub fn alike(argv: &[String], name: &str, text: &str) -> Option<String> {
+pub fn unused_index_hint(argv: &[String], name: &str, text: &str) -> Option<String> {
     let reads = |text: &str| ["ARES_", "ARRAY_TASK_ID"].iter().any(|word| text.contains(word));
     if reads(text) || argv.iter().any(|word| reads(word)) || script::scripts(argv).next().is_some() {
         return None;
@@ -79,7 +79,7 @@ fn variable(word: &str) -> Option<&str> {
 }
 
 fn is_of_jobs(name: &str) -> bool {
-    name.starts_with("ARES_") || OURS.contains(&name) || OF_RANKS.contains(&name) || ours(name).is_some()
+    name.starts_with("ARES_") || RESERVED_VARIABLES.contains(&name) || RANK_VARIABLES.contains(&name) || ares_variable(name).is_some()
 }
 
 /// The word with the names of Ares for Slurm's variables.
@@ -87,7 +87,7 @@ fn translated(word: &str) -> String {
     let (first, rest) = word.split_at(word.find('$').unwrap_or(word.len()));
     let mut text = first.to_owned();
     for (bracket, name, rest) in rest.split('$').skip(1).map(named) {
-        text.extend(["$", bracket, ours(name).unwrap_or(name), rest]);
+        text.extend(["$", bracket, ares_variable(name).unwrap_or(name), rest]);
     }
     text
 }
@@ -110,7 +110,7 @@ mod tests {
     #[test]
     fn a_variable_that_no_shell_reads_is_told_with_the_line_that_reads_it() {
         let told = |line: &str, is_array: bool| {
-            super::told(&shlex::split(line).unwrap_or_default(), is_array).unwrap_or_default()
+            super::unexpanded_variables_hint(&shlex::split(line).unwrap_or_default(), is_array).unwrap_or_default()
         };
         for (line, wanted) in [
             (
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn tasks_that_may_all_be_alike_are_told() {
         let alike = |line: &str, text: &str| {
-            super::alike(&shlex::split(line).unwrap_or_default(), "x.py", text).unwrap_or_default()
+            super::unused_index_hint(&shlex::split(line).unwrap_or_default(), "x.py", text).unwrap_or_default()
         };
         let told = alike("python3 x.py --seed", "import sys");
         assert!(told.ends_with("write sh -c 'python3 x.py --seed $ARES_TASK_INDEX'"), "{told}");

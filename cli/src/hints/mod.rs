@@ -11,7 +11,7 @@ pub mod starts;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use gpu_agent::agent::environment::OF_THE_MACHINE;
+use gpu_agent::agent::environment::NODE_VARIABLES;
 use proto::{Client, v1};
 
 use crate::exit::Failure;
@@ -24,7 +24,7 @@ const OF_THE_SESSION: [&str; 7] =
     ["DISPLAY", "WAYLAND_DISPLAY", "XAUTHORITY", "XDG_RUNTIME_DIR", "SSH_CLIENT", "SSH_CONNECTION", "SSH_TTY"];
 
 /// Warnings about the command before it is submitted; an error if it fails on every machine.
-pub fn told(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
+pub fn check_command(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
     spec.body.iter().filter(|_| spec.array.is_some()).try_for_each(slurm::check_index)?;
     let Some(body) = of_machines(spec) else { return Ok(spec.body.as_ref().map(in_an_image).unwrap_or_default()) };
     let mut options: Vec<String> = std::env::args().take_while(|word| word != "--").collect();
@@ -37,17 +37,17 @@ pub fn told(spec: &v1::JobSpec) -> Result<Vec<String>, Failure> {
         let is_set_there = |names: &[&str]| names.contains(&name.as_str());
         !is_set_there(&NEVER)
             && !is_set_there(&OF_THE_SESSION)
-            && !is_set_there(&OF_THE_MACHINE)
+            && !is_set_there(&NODE_VARIABLES)
             && !name.starts_with("ARES_")
             && !name.starts_with("SLURM")
     };
     let set = std::env::vars_os().filter(|(_, value)| !value.is_empty());
     let own = set.filter_map(|(name, _)| name.into_string().ok()).filter(is_own).collect();
-    let place = slips::Place { here: &here, path: &path, own: &own, options: &options };
+    let place = slips::SubmitContext { here: &here, path: &path, own: &own, options: &options };
     // Its user has time to mend a file of a job that starts later.
     let starts_now = !spec.hold && spec.begin_unix_ms == 0 && spec.after.is_empty();
     slips::check_program(body, &place, starts_now)?;
-    let mut told = slips::told(body, &place)?;
+    let mut told = slips::lint_command(body, &place)?;
     told.extend(literal::in_options(&options));
     Ok(told)
 }
@@ -59,27 +59,27 @@ fn of_machines(spec: &v1::JobSpec) -> Option<&v1::Body> {
 
 /// What is told of a command whatever files are around it.
 fn in_an_image(body: &v1::Body) -> Vec<String> {
-    let file = body.argv.first().map(String::as_str).zip(slips::travelling(body));
-    let of_items = items::told(body, file, &|_| None);
+    let file = body.argv.first().map(String::as_str).zip(slips::attached_script(body));
+    let of_items = items::sweep_hint(body, file, &|_| None);
     match file {
         Some((name, text)) => {
-            let mut told = slurm::told(body, file);
+            let mut told = slurm::slurm_hints(body, file);
             told.extend(of_items);
             let late = starts::late_trap(name, text, body.warning);
             told.extend(late.filter(|_| slurm::is_of_a_shell(body, name, text)));
             told.extend(literal::beside_script(&body.argv));
             told
         }
-        None => slips::idle(body).into_iter().chain(of_items).collect(),
+        None => slips::idle_shell_hint(body).into_iter().chain(of_items).collect(),
     }
 }
 
 /// The hint about a program that the machines may not find, unless one of them is this machine.
-pub async fn away(client: &Client, spec: &v1::JobSpec) -> Option<String> {
+pub async fn local_program_hint(client: &Client, spec: &v1::JobSpec) -> Option<String> {
     /// Users of a larger cluster have a machine of their own to submit from.
-    const FEW: u32 = 64;
-    let hint = slips::away(of_machines(spec)?, &std::env::var_os("PATH").unwrap_or_default())?;
-    let request = v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: FEW, ..Default::default() };
+    const MAX_SMALL_CLUSTER_NODES: u32 = 64;
+    let hint = slips::local_program_hint(of_machines(spec)?, &std::env::var_os("PATH").unwrap_or_default())?;
+    let request = v1::ListNodesRequest { read: v1::ReadMode::Stale.into(), limit: MAX_SMALL_CLUSTER_NODES, ..Default::default() };
     for node in client.list_nodes(request).await.unwrap_or_default().nodes {
         // A name is not looked up: that may take long.
         if node.address.parse::<SocketAddr>().is_ok() && !raft_node::is_elsewhere(&node.address).await {
@@ -96,7 +96,7 @@ fn begins_in(body: &v1::Body) -> Option<PathBuf> {
 }
 
 /// For a job that starts later: a note that its script is read only then.
-pub fn later(body: &v1::Body) -> Option<String> {
+pub fn deferred_script_hint(body: &v1::Body) -> Option<String> {
     let script = slips::script(body, &begins_in(body)?)?;
     Some(format!(
         "{script} is read when the job starts: what is changed in it until then holds. To keep this version, submit a copy of it."

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-use gpu_agent::agent::environment::{OF_RANKS, OURS};
-use gpu_agent::shim::command::{first_line, is_of_the_shell};
+use gpu_agent::agent::environment::{RANK_VARIABLES, RESERVED_VARIABLES};
+use gpu_agent::shim::command::{first_line, is_shell_builtin};
 use proto::v1;
 
 use super::{batch, items, lacking, literal, slurm, starts};
@@ -19,12 +19,12 @@ const INTERPRETERS: [&str; 7] = ["python", "bash", "sh", "zsh", "perl", "ruby", 
 /// The ends of scripts' names.
 const SCRIPTS: [&str; 6] = [".py", ".sh", ".bash", ".pl", ".R", ".jl"];
 /// Bytes of a script that are looked at.
-const LOOKED_AT: u64 = 1 << 18;
+const MAX_SCANNED_BYTES: u64 = 1 << 18;
 /// Directories of programs that every machine has.
 const USUAL: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
 
 /// Where the user typed the command.
-pub struct Place<'a> {
+pub struct SubmitContext<'a> {
     /// The current directory.
     pub here: &'a Path,
     /// The user's PATH.
@@ -36,8 +36,8 @@ pub struct Place<'a> {
 }
 
 /// Refuses a first word that no machine can execute.
-pub fn check_program(body: &v1::Body, place: &Place, starts_now: bool) -> Result<(), Failure> {
-    let Some(program) = body.argv.first().filter(|_| travelling(body).is_none()) else { return Ok(()) };
+pub fn check_program(body: &v1::Body, place: &SubmitContext, starts_now: bool) -> Result<(), Failure> {
+    let Some(program) = body.argv.first().filter(|_| attached_script(body).is_none()) else { return Ok(()) };
     let is_line =
         program.split_once(' ').is_some_and(|(first, _)| !first.contains('/') && found(first, place.path).is_some());
     // With --chdir, "test runs/go.sh" may be a path on the machines.
@@ -54,9 +54,9 @@ pub fn check_program(body: &v1::Body, place: &Place, starts_now: bool) -> Result
 }
 
 /// Warnings about the command; an error if it can't work on any machine.
-pub fn told(body: &v1::Body, place: &Place) -> Result<Vec<String>, Failure> {
+pub fn lint_command(body: &v1::Body, place: &SubmitContext) -> Result<Vec<String>, Failure> {
     let Some(program) = body.argv.first() else { return Ok(Vec::new()) };
-    if let Some(text) = travelling(body) {
+    if let Some(text) = attached_script(body) {
         let told = of_file(body, Some((program.as_str(), text)), place);
         return Ok(told.into_iter().chain(literal::beside_script(&body.argv)).collect());
     }
@@ -69,7 +69,7 @@ pub fn told(body: &v1::Body, place: &Place) -> Result<Vec<String>, Failure> {
     }
     let mut told: Vec<String> = of_program(body, program, place).into_iter().collect();
     let interprets = interprets(program);
-    told.extend(idle(body));
+    told.extend(idle_shell_hint(body));
     if let Some(script) = body.argv.get(1).filter(|word| interprets && !word.starts_with('-') && word.contains('.'))
         && is_missing(script)
         && (is_fresh || body.cwd_inode != 0)
@@ -83,7 +83,7 @@ pub fn told(body: &v1::Body, place: &Place) -> Result<Vec<String>, Failure> {
             quoted([notebook])
         ));
     }
-    told.extend(body.argv.iter().take(2).filter_map(|word| batch::told(word, &here.join(word), place.options)));
+    told.extend(body.argv.iter().take(2).filter_map(|word| batch::directives_hint(word, &here.join(word), place.options)));
     if program.contains('/') {
         told.extend(starts::unexecutable(program, here));
     }
@@ -94,14 +94,14 @@ pub fn told(body: &v1::Body, place: &Place) -> Result<Vec<String>, Failure> {
     let is_array = names_array(place.options) && !items::has_some(body);
     let alike = || {
         let (name, text) = file.filter(|(name, text)| is_array && !slurm::is_of_a_shell(body, name, text))?;
-        literal::alike(&body.argv, name, text)
+        literal::unused_index_hint(&body.argv, name, text)
     };
-    told.extend(literal::told(&body.argv, is_array).or_else(alike));
+    told.extend(literal::unexpanded_variables_hint(&body.argv, is_array).or_else(alike));
     Ok(told)
 }
 
 /// The hint about a shell, or another interpreter, that has nothing to run.
-pub fn idle(body: &v1::Body) -> Option<String> {
+pub fn idle_shell_hint(body: &v1::Body) -> Option<String> {
     let program = body.argv.first().filter(|_| reads_its_program(body) && !body.input && !body.terminal)?;
     Some(format!(
         "A job gets no terminal unless it is asked for, and {program} nothing to read: ares run --pty -- {program} has one, ares run -- \
@@ -110,20 +110,20 @@ pub fn idle(body: &v1::Body) -> Option<String> {
 }
 
 /// The text of a script that comes with the job.
-pub fn travelling(body: &v1::Body) -> Option<&str> {
+pub fn attached_script(body: &v1::Body) -> Option<&str> {
     body.attached.as_ref().map(|attached| attached.script.as_str()).filter(|script| !script.is_empty())
 }
 
 /// What shows in the job's script and in the options before it. `file` as in `of_scripts`.
-fn of_file(body: &v1::Body, file: Option<(&str, &str)>, place: &Place) -> Vec<String> {
+fn of_file(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext) -> Vec<String> {
     let link_dir = |program: &str| {
         let path = found(program, place.path)?;
         let is_ours = path.canonicalize().ok()? == std::env::current_exe().ok()?;
         path.parent().filter(|_| is_ours).map(Path::to_owned)
     };
-    let mut told = slurm::told_with_links(body, file, &link_dir);
+    let mut told = slurm::slurm_hints_with_links(body, file, &link_dir);
     told.extend(of_scripts(body, file, place));
-    told.extend(items::told(body, file, &|name| beginning(name, place.here)));
+    told.extend(items::sweep_hint(body, file, &|name| beginning(name, place.here)));
     told.extend(emptied(place.options));
     told.extend(joined(place.options));
     told.extend(overridden(place.options, body.no_rank_variables, names_array(place.options)));
@@ -135,7 +135,7 @@ fn names_array(options: &[String]) -> bool {
 }
 
 /// What the job's scripts need and don't get. `file`: the name and text of the one that is a file here.
-fn of_scripts(body: &v1::Body, file: Option<(&str, &str)>, place: &Place) -> Vec<String> {
+fn of_scripts(body: &v1::Body, file: Option<(&str, &str)>, place: &SubmitContext) -> Vec<String> {
     // `env LR=1 sh -c 'echo $LR'`
     let given = body.argv.iter().filter_map(|word| word.split_once('='));
     let mut env = body.env.clone();
@@ -147,7 +147,7 @@ fn of_scripts(body: &v1::Body, file: Option<(&str, &str)>, place: &Place) -> Vec
         // A profile may set any variable.
         let has_profile = is_of_a_shell && starts::reads_profile(name, text, &body.argv);
         let own = if has_profile { BTreeSet::new() } else { place.own.clone() };
-        told.extend(lacking::told(name, text, is_of_a_shell, &own, &env));
+        told.extend(lacking::missing_variables_hint(name, text, is_of_a_shell, &own, &env));
         if is_of_a_shell {
             told.extend(starts::of_shell(name, text, &body.argv, &env));
             told.extend(starts::late_trap(name, text, body.warning));
@@ -155,18 +155,18 @@ fn of_scripts(body: &v1::Body, file: Option<(&str, &str)>, place: &Place) -> Vec
             let own = lacking::unset_by(text, &own);
             let called: BTreeSet<String> =
                 script::needed(text).into_iter().filter(|word| word.ends_with(".py")).collect();
-            let lacks = |name: &String| lacking::told(name, &beginning(name, place.here)?, false, &own, &env);
+            let lacks = |name: &String| lacking::missing_variables_hint(name, &beginning(name, place.here)?, false, &own, &env);
             told.extend(called.iter().filter_map(lacks));
         }
     }
-    let mut programs = slurm::called(body, file);
+    let mut programs = slurm::called_programs(body, file);
     programs.extend(file.map(|(name, _)| name.to_owned()));
     told.extend(lacking::modules(&programs, place.own, &env));
     told
 }
 
 fn beginning(script: &str, here: &Path) -> Option<String> {
-    batch::beginning(&here.join(script), LOOKED_AT)
+    batch::beginning(&here.join(script), MAX_SCANNED_BYTES)
 }
 
 /// `--env A=1,B=2`: other schedulers read two variables, Ares one. The hint leaves the values out, since they may be
@@ -209,9 +209,9 @@ fn variables(options: &[String]) -> impl Iterator<Item = &str> {
 /// `--env RANK=7`: the job gets the value of Ares.
 fn overridden(options: &[String], no_rank_variables: bool, is_array: bool) -> Option<String> {
     let named: Vec<&str> = variables(options).map(|given| given.split('=').next().unwrap_or_default()).collect();
-    let is_of_ranks = |name: &&str| !no_rank_variables && OF_RANKS.contains(name);
+    let is_of_ranks = |name: &&str| !no_rank_variables && RANK_VARIABLES.contains(name);
     let is_of_tasks = |name: &&str| is_array && *name == "ARES_ARRAY_JOB_ID";
-    let is_ours = |name: &&str| is_of_ranks(name) || OURS.contains(name) || is_of_tasks(name);
+    let is_ours = |name: &&str| is_of_ranks(name) || RESERVED_VARIABLES.contains(name) || is_of_tasks(name);
     let ours: Vec<&str> = named.into_iter().filter(is_ours).collect();
     let more = match ours.first()? {
         first if *first == "CUDA_VISIBLE_DEVICES" => " --gpus N asks for GPUs.",
@@ -222,7 +222,7 @@ fn overridden(options: &[String], no_rank_variables: bool, is_array: bool) -> Op
 }
 
 /// What is wrong with the command's first word as a program.
-fn of_program(body: &v1::Body, program: &str, place: &Place) -> Option<String> {
+fn of_program(body: &v1::Body, program: &str, place: &SubmitContext) -> Option<String> {
     let here = place.here;
     let rest = || quoted(&body.argv[1..]);
     if program == "--" {
@@ -246,7 +246,7 @@ fn of_program(body: &v1::Body, program: &str, place: &Place) -> Option<String> {
     }
     match (program, body.argv.len()) {
         ("cd", 2) => return Some(format!("cd is no program: -D {} before -- starts the job there.", rest())),
-        _ if is_of_the_shell(program) => {
+        _ if is_shell_builtin(program) => {
             // Some shells named sh lack `source`, and `module` exists only in a login shell.
             let shell = if program == "module" { "bash -lc" } else { "bash -c" };
             return Some(format!("{program} works in a shell alone: write {shell} '{program} ... && COMMAND'."));
@@ -265,8 +265,8 @@ fn found(program: &str, path: &OsStr) -> Option<PathBuf> {
 }
 
 /// The hint about a program that this machine has in a place of its own, where others may have none.
-pub fn away(body: &v1::Body, path: &OsStr) -> Option<String> {
-    let is_named = |program: &&String| travelling(body).is_none() && !program.contains(['/', ' ', '=']);
+pub fn local_program_hint(body: &v1::Body, path: &OsStr) -> Option<String> {
+    let is_named = |program: &&String| attached_script(body).is_none() && !program.contains(['/', ' ', '=']);
     // Each agent gives its jobs its own program.
     let program = body.argv.first().filter(is_named).filter(|program| *program != "ares")?;
     let found = found(program, path)?;
@@ -333,11 +333,11 @@ mod tests {
         std::fs::create_dir(&tools).unwrap();
         std::fs::write(tools.join("mytool"), "").unwrap();
         let own = ["DATA".to_owned()].into();
-        let place = Place { here, path: tools.as_os_str(), own: &own, options: &[] };
+        let place = SubmitContext { here, path: tools.as_os_str(), own: &own, options: &[] };
         let spaced = body("'mytool runs/go.sh'");
         assert!(check_program(&spaced, &place, true).is_err());
         assert!(check_program(&v1::Body { cwd: "/on/machines".into(), ..spaced }, &place, true).is_ok());
-        let told = |line: &str| match told(&body(line), &place) {
+        let told = |line: &str| match lint_command(&body(line), &place) {
             Ok(told) => told.join(" "),
             Err(failure) => failure.message,
         };
@@ -394,13 +394,13 @@ mod tests {
         }
         let attached = Some(v1::Attached { script: "true\n".into(), ..Default::default() });
         let sent = v1::Body { attached, ..body("job.sh '$SLURM_PROCID'") };
-        let of_sent = super::told(&sent, &place).unwrap_or_default().join(" ");
+        let of_sent = super::lint_command(&sent, &place).unwrap_or_default().join(" ");
         assert!(of_sent.ends_with("$SLURM_PROCID stays as it is: write it into the script."), "{of_sent}");
         let warning = Some(v1::Warning { signal: 10, before_ms: 6_000 });
         let late = v1::Body { warning, ..body("sh -c 'trap save USR1; python3 train.py'") };
-        let of_late = super::told(&late, &place).unwrap_or_default().join(" ");
+        let of_late = super::lint_command(&late, &place).unwrap_or_default().join(" ");
         assert!(of_late.starts_with("The command has a trap for USR1, which"), "{of_late}");
-        let away = away(&body("mytool"), place.path).unwrap_or_default();
+        let away = local_program_hint(&body("mytool"), place.path).unwrap_or_default();
         assert!(
             away.ends_with(
                 "/tools/mytool here. If the machines don't find it, write that whole path, or --export PATH."

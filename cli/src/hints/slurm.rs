@@ -53,12 +53,12 @@ const PROGRAMS: [(&str, &str); 8] = [
 ];
 
 /// The hints about a job's command; `file`: the name and text of its script, if that is a file here.
-pub fn told(body: &v1::Body, file: Option<(&str, &str)>) -> Vec<String> {
-    told_with_links(body, file, &|_| None)
+pub fn slurm_hints(body: &v1::Body, file: Option<(&str, &str)>) -> Vec<String> {
+    slurm_hints_with_links(body, file, &|_| None)
 }
 
 /// The same. `link_dir`: the directory in which the user's shell finds a program as a link to `ares`.
-pub fn told_with_links(
+pub fn slurm_hints_with_links(
     body: &v1::Body,
     file: Option<(&str, &str)>,
     link_dir: &dyn Fn(&str) -> Option<PathBuf>,
@@ -66,11 +66,11 @@ pub fn told_with_links(
     if body.attached.as_ref().is_some_and(|attached| attached.slurm) {
         return Vec::new();
     }
-    let (command, called) = (body.argv.join("\n"), called(body, file));
+    let (command, called) = (body.argv.join("\n"), called_programs(body, file));
     let of_file = file.and_then(|(name, text)| variables(name, text, body, &HashSet::new()));
     // The hint about words that no shell reads tells of those with a counterpart.
     let literal: HashSet<&str> =
-        script::plain(&body.argv).flat_map(script::variables).filter(|name| ours(name).is_some()).collect();
+        script::plain(&body.argv).flat_map(script::variables).filter(|name| ares_variable(name).is_some()).collect();
     let of_command = variables("The command", &command, body, &literal);
     let programs = PROGRAMS.iter().filter(|(theirs, _)| called.iter().any(|program| program == theirs));
     let programs = programs.filter_map(|(theirs, instead)| {
@@ -100,12 +100,12 @@ pub fn check_index(body: &v1::Body) -> Result<(), Failure> {
 }
 
 /// The variable of Ares that has the value of this one of Slurm.
-pub fn ours(theirs: &str) -> Option<&'static str> {
+pub fn ares_variable(theirs: &str) -> Option<&'static str> {
     VARIABLES.iter().find(|(name, _)| *name == theirs).map(|(_, ours)| *ours)
 }
 
 /// The programs that a job calls, without their directories; `file` as above.
-pub fn called(body: &v1::Body, file: Option<(&str, &str)>) -> Vec<String> {
+pub fn called_programs(body: &v1::Body, file: Option<(&str, &str)>) -> Vec<String> {
     let mut called: Vec<String> = script::scripts(&body.argv).flat_map(|at| script::programs(&body.argv[at])).collect();
     called.extend(body.argv.first().and_then(|program| program.rsplit('/').next()).map(str::to_owned));
     if let Some((_, text)) = file.filter(|(name, text)| is_of_a_shell(body, name, text)) {
@@ -131,7 +131,7 @@ fn variables(script: &str, text: &str, body: &v1::Body, told: &HashSet<&str>) ->
     let (mut replaced, mut without) = (Vec::new(), Vec::new());
     for (theirs, has_default) in read(&lines) {
         let is_there = |ours: &str| ours.starts_with("ARES_") || ours.starts_with("CUDA_") || !body.no_rank_variables;
-        match ours(theirs).filter(|ours| is_there(ours)) {
+        match ares_variable(theirs).filter(|ours| is_there(ours)) {
             _ if body.env.contains_key(theirs) || told.contains(theirs) => {}
             // A script that reads both names works here, too.
             Some(ours) if words.contains(ours) => {}
@@ -179,7 +179,7 @@ mod tests {
 
     fn hints(line: &str, file: Option<(&str, &str)>) -> String {
         let env = [("SLURM_JOB_ID".to_owned(), "1".to_owned())].into();
-        told(&v1::Body { argv: shlex::split(line).unwrap(), env, ..Default::default() }, file).join(" ")
+        slurm_hints(&v1::Body { argv: shlex::split(line).unwrap(), env, ..Default::default() }, file).join(" ")
     }
 
     #[test]
@@ -203,7 +203,7 @@ mod tests {
         assert!(told.starts_with("x.py reads") && told.ends_with(of_command) && !told.contains("TASK_ID"), "{told}");
         let attached = Some(v1::Attached { slurm: true, ..Default::default() });
         let body = v1::Body { argv: vec!["srun".into()], attached, ..Default::default() };
-        assert!(super::told(&body, None).is_empty(), "it asks for them");
+        assert!(super::slurm_hints(&body, None).is_empty(), "it asks for them");
     }
 
     #[test]
@@ -211,7 +211,7 @@ mod tests {
         let told = |path: &str| {
             let env = [("PATH".to_owned(), path.to_owned())].into();
             let body = v1::Body { argv: vec!["srun".into()], env, ..Default::default() };
-            told_with_links(&body, None, &|_| Some("/h/slurm".into())).join(" ")
+            slurm_hints_with_links(&body, None, &|_| Some("/h/slurm".into())).join(" ")
         };
         assert!(told("/bin").contains("not yours with /h/slurm: add --export PATH"));
         assert_eq!(told("/h/slurm:/bin"), "");

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use gpu_agent::shim::command::{ends_in_return, first_line};
+use gpu_agent::shim::command::{has_crlf, first_line};
 use proto::v1;
 
 use crate::script;
@@ -24,7 +24,7 @@ const MODULE: &str = "BASH_FUNC_module%%";
 pub fn unexecutable(program: &str, here: &Path) -> Option<String> {
     let (path, word) = (here.join(program), quoted([program]));
     let line = first_line(&path)?;
-    if ends_in_return(&line) {
+    if has_crlf(&line) {
         return Some(format!(
             "The first line of {program} ends as on Windows, and its interpreter is not found so: sed -i 's/\\r$//' {word} mends it."
         ));

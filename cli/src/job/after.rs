@@ -3,14 +3,14 @@
 use proto::{Client, v1};
 
 use crate::exit::{Failure, NOT_FOUND};
-use crate::selectors::{Found, Target, Word};
+use crate::selectors::{ResolvedJobs, Target, JobSelector};
 use crate::values::duration_ms;
 
 /// Jobs that one word names, and what they must have done.
 #[derive(Debug)]
 struct Parents {
     kind: String,
-    jobs: Word,
+    jobs: JobSelector,
     delay_ms: u64,
 }
 
@@ -35,7 +35,7 @@ pub async fn known(client: &Client, given: &[String]) -> Result<Option<Vec<v1::A
     let mut known = Vec::new();
     for some in &parents {
         let Parents { kind, jobs, .. } = some;
-        let found = Found::named(client, std::slice::from_ref(jobs), true).await?;
+        let found = ResolvedJobs::named(client, std::slice::from_ref(jobs), true).await?;
         found.left_out().iter().for_each(|others| eprintln!("{others}"));
         if found.targets.is_empty() {
             let what = format!("--after {kind}:{jobs}: you have no such job");
@@ -73,7 +73,7 @@ fn parents(given: &[String]) -> Result<Vec<Parents>, Failure> {
         match named.into_iter().collect::<Option<Vec<Parents>>>().filter(|named| is_known && !named.is_empty()) {
             Some(named) => parents.extend(named),
             None => {
-                let is_job = text.split(':').all(|word| word.parse::<Word>().is_ok());
+                let is_job = text.split(':').all(|word| word.parse::<JobSelector>().is_ok());
                 let advice = match is_job {
                     true => {
                         format!("write afterok:{text} to start after it has succeeded, afterany:{text} however it ends")

@@ -2,7 +2,7 @@
 
 use std::env;
 
-use gpu_agent::agent::attached::{LETTERS, filled};
+use gpu_agent::agent::attached::{PATTERN_LETTERS, expand_pattern};
 use proto::v1;
 
 use super::directory;
@@ -114,8 +114,8 @@ fn path(option: &str, pattern: &str, cwd: &str) -> Result<String, Failure> {
     if pattern.is_empty() {
         return Ok(String::new());
     }
-    let known = |letter| LETTERS.contains(letter).then(String::new);
-    filled(pattern, known).map_err(|what| {
+    let known = |letter| PATTERN_LETTERS.contains(letter).then(String::new);
+    expand_pattern(pattern, known).map_err(|what| {
         Failure::usage(format!("{option} {pattern:?}: {what} stands for nothing")).advise(
             "there are %j (job), %A and %a (array and index), %N and %n (machine and its number), %t (rank), %x (name) and %u (user); \
              %% is a %",

@@ -32,7 +32,7 @@ pub fn lines(source: &Source) -> Result<Items, Failure> {
         let item = rest.trim_end();
         if let Err(quote) = words(item) {
             let at = begin + (line.len() - rest.len()) + quote;
-            return Err(source.wrong(&(at..at + 1), "this quote is not closed").advise(
+            return Err(source.error_at(&(at..at + 1), "this quote is not closed").advise(
                 "a line is split into words as by a shell: write \\' for an apostrophe, or give whole texts in a list to --from-json",
             ));
         }
@@ -72,8 +72,8 @@ pub fn too_long(body: &v1::Body, refusal: &Failure) -> Option<Failure> {
 /// `--from-json`: a list, or several values one after the other.
 pub fn elements(source: &Source) -> Result<Items, Failure> {
     let wrong = |error: serde_json::Error| {
-        let (at, told) = (source.place(error.line(), error.column()), error.to_string());
-        source.wrong(&(at..at + 1), told.split(" at line ").next().unwrap_or_default())
+        let (at, told) = (source.byte_offset(error.line(), error.column()), error.to_string());
+        source.error_at(&(at..at + 1), told.split(" at line ").next().unwrap_or_default())
     };
     let values = serde_json::Deserializer::from_str(&source.text).into_iter::<&RawValue>();
     let values = values.collect::<Result<Vec<_>, _>>().map_err(wrong)?;

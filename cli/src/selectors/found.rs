@@ -10,7 +10,7 @@ use super::job::JobRef;
 use super::listed::{self, Common};
 use super::pages::each_page;
 use super::tasks::Tasks;
-use super::words::Word;
+use super::words::JobSelector;
 use crate::array;
 use crate::connect::calls::read_mode;
 use crate::connect::shown_user;
@@ -18,14 +18,14 @@ use crate::exit::Failure;
 use crate::words::counted;
 
 /// Most ids in a span of which those that left the replicas' memory are asked for one by one.
-const SPAN: u64 = 10_000;
+const MAX_SPAN_LOOKUPS: u64 = 10_000;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct Jobs {
     /// 17; of array 17 also 17_5, 17_50-99 and 17_1,5,7-9; your jobs 40-60; last for your newest. Each is tried; the exit code is
     /// the first failure's
     #[arg(value_name = "JOB")]
-    words: Vec<Word>,
+    words: Vec<JobSelector>,
     /// All of yours that wait or run, or those among the named
     #[arg(long, visible_alias = "mine", conflicts_with = "user")]
     me: bool,
@@ -41,7 +41,7 @@ pub enum Target {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct ResolvedJobs {
     pub targets: Vec<Target>,
     /// The jobs that were not named one by one: by id, as `ares queue` shows them.
     chosen: BTreeMap<u64, String>,
@@ -51,18 +51,18 @@ pub struct Found {
     others: BTreeMap<String, u32>,
 }
 
-impl Found {
+impl ResolvedJobs {
     /// Jobs by their ids. `ended`: a span of ids also means jobs that have ended.
-    pub async fn named(client: &Client, words: &[Word], ended: bool) -> Result<Self, Failure> {
+    pub async fn named(client: &Client, words: &[JobSelector], ended: bool) -> Result<Self, Failure> {
         if words.is_empty() {
             return Err(none_named());
         }
         let mut found = Self::default();
         for word in words {
-            match word.clone().known(client).await? {
-                Word::Job(job) => found.targets.push(Target::Job(job)),
-                Word::Tasks(tasks) => found.targets.push(Target::Tasks(tasks)),
-                Word::Span(first, last) => {
+            match word.clone().resolve_alias(client).await? {
+                JobSelector::Job(job) => found.targets.push(Target::Job(job)),
+                JobSelector::Tasks(tasks) => found.targets.push(Target::Tasks(tasks)),
+                JobSelector::Span(first, last) => {
                     let me = shown_user(client).await?;
                     let jobs = span(client, (first, last), ended).await?;
                     let (own, others): (Vec<v1::Job>, Vec<v1::Job>) = jobs.into_iter().partition(|job| job.user == me);
@@ -114,10 +114,10 @@ impl Found {
 
 impl Jobs {
     /// `ended`: a span of ids also means jobs that have ended.
-    pub async fn find(&self, client: &Client, ended: bool) -> Result<Found, Failure> {
+    pub async fn find(&self, client: &Client, ended: bool) -> Result<ResolvedJobs, Failure> {
         match self.me || !self.by.is_empty() {
             true => self.choose(client).await,
-            false => Found::named(client, &self.words, ended).await,
+            false => ResolvedJobs::named(client, &self.words, ended).await,
         }
     }
 
@@ -130,16 +130,16 @@ impl Jobs {
     }
 
     /// Of the jobs that have not ended those that fit the options.
-    async fn choose(&self, client: &Client) -> Result<Found, Failure> {
+    async fn choose(&self, client: &Client) -> Result<ResolvedJobs, Failure> {
         let mut words = Vec::new();
         for word in &self.words {
-            words.push(word.clone().known(client).await?);
+            words.push(word.clone().resolve_alias(client).await?);
         }
         let mut filter = self.by.filter();
         if !self.by.names_users() {
             filter.users = vec![shown_user(client).await?];
         }
-        filter.ids = words.iter().map(Word::ids).collect();
+        filter.ids = words.iter().map(JobSelector::ids).collect();
         let is_named = |job: &v1::Job| words.is_empty() || words.iter().any(|word| word.has(job));
         let mut jobs = Vec::new();
         let request = v1::ListJobsRequest { filter: Some(filter.clone()), ..Default::default() };
@@ -154,27 +154,27 @@ impl Jobs {
 
 /// A job with all that it has.
 fn whole(job: v1::Job) -> (v1::Job, Target) {
-    let target = Target::Job(JobRef::of(job.id));
+    let target = Target::Job(JobRef::from_id(job.id));
     (job, target)
 }
 
 /// `words` and `states`: those that were asked for, if any.
-fn choose_among(jobs: Vec<v1::Job>, states: &[String], words: &[Word]) -> Found {
+fn choose_among(jobs: Vec<v1::Job>, states: &[String], words: &[JobSelector]) -> ResolvedJobs {
     let chosen = jobs.into_iter().filter_map(|job| target(&job, states, words).map(|target| (job, target)));
     let mut chosen: Vec<(v1::Job, Target)> = chosen.collect();
     let is_whole = |(job, target): &&(v1::Job, Target)| job.array.is_some() && matches!(target, Target::Job(_));
     let arrays: BTreeSet<u64> = chosen.iter().filter(is_whole).map(|(job, _)| job.id).collect();
     // Tasks go with their array.
     chosen.retain(|(job, _)| !arrays.contains(&job.array_job_id));
-    let mut found = Found::default();
+    let mut found = ResolvedJobs::default();
     found.choose(chosen);
     found
 }
 
 /// What a listed job stands for. An array runs while one of its tasks does, and these are listed by themselves. So an array
 /// stands for tasks that wait, unless all of it is meant.
-fn target(job: &v1::Job, states: &[String], words: &[Word]) -> Option<Target> {
-    let array = JobRef::of(job.id);
+fn target(job: &v1::Job, states: &[String], words: &[JobSelector]) -> Option<Target> {
+    let array = JobRef::from_id(job.id);
     let is_named = words.is_empty() || words.iter().any(|word| word.indexes().is_none() && word.has(job));
     if job.array.is_none() || is_named && (states.is_empty() || job.state == PENDING) {
         return Some(Target::Job(array));
@@ -182,10 +182,10 @@ fn target(job: &v1::Job, states: &[String], words: &[Word]) -> Option<Target> {
     let mut ranges = array::unstarted(job);
     if !is_named {
         let its = words.iter().filter(|word| word.ids().first == job.id);
-        let mut named: Vec<v1::IndexRange> = its.filter_map(Word::indexes).flatten().collect();
+        let mut named: Vec<v1::IndexRange> = its.filter_map(JobSelector::indexes).flatten().collect();
         named.sort_unstable_by_key(|range| range.first);
         array::join(&mut named);
-        ranges = array::common(&named, &ranges);
+        ranges = array::intersection(&named, &ranges);
     }
     let waits = !ranges.is_empty() && (states.is_empty() || states.iter().any(|state| state == PENDING));
     waits.then_some(Target::Tasks(Tasks { array, ranges }))
@@ -204,8 +204,8 @@ async fn span(client: &Client, (first, last): (u64, u64), ended: bool) -> Result
     if !ended {
         return Ok(jobs.into_values().collect());
     }
-    if last - first >= SPAN {
-        return Err(Failure::usage(format!("{first}-{last} has more than {SPAN} ids")).advise("name fewer at a time"));
+    if last - first >= MAX_SPAN_LOOKUPS {
+        return Err(Failure::usage(format!("{first}-{last} has more than {MAX_SPAN_LOOKUPS} ids")).advise("name fewer at a time"));
     }
     let mut next = first;
     while next <= last {
@@ -237,7 +237,7 @@ pub fn none_named() -> Failure {
 
 /// `40-45, 47, 17_[8-99] and 3 more`.
 pub fn spans(names: &[String]) -> String {
-    const SHOWN: usize = 12;
+    const MAX_SHOWN: usize = 12;
     /// Its first name, the ids if it has any, and the number of names.
     type Span<'a> = (&'a str, Option<(u64, u64)>, usize);
     let mut spans: Vec<Span> = Vec::new();
@@ -255,8 +255,8 @@ pub fn spans(names: &[String]) -> String {
         Some((first, last)) if first < last => format!("{first}-{last}"),
         _ => (*name).to_owned(),
     };
-    let shown = spans.iter().take(SHOWN).map(one).collect::<Vec<_>>().join(", ");
-    match spans.iter().skip(SHOWN).map(|(.., count)| count).sum::<usize>() {
+    let shown = spans.iter().take(MAX_SHOWN).map(one).collect::<Vec<_>>().join(", ");
+    match spans.iter().skip(MAX_SHOWN).map(|(.., count)| count).sum::<usize>() {
         0 => shown,
         more => format!("{shown} and {more} more"),
     }
@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(spans(&names("40 41 42 44 17_[8-99] 45")), "40-42, 44, 17_[8-99], 45");
         let odd: Vec<String> = (0..30).map(|nth| (2 * nth).to_string()).collect();
         assert!(spans(&odd).ends_with("20, 22 and 18 more"), "{}", spans(&odd));
-        let mut found = Found::default();
+        let mut found = ResolvedJobs::default();
         assert_eq!((found.summary(), found.left_out()), (None, None));
         found.choose(sweep().into_iter().map(whole).collect());
         found.others = [("bob".to_owned(), 3)].into();

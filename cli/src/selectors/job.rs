@@ -60,7 +60,7 @@ impl fmt::Display for JobRef {
 }
 
 impl JobRef {
-    pub fn of(id: u64) -> Self {
+    pub fn from_id(id: u64) -> Self {
         Self { id: Some(id), guest: None, index: None }
     }
 
@@ -69,7 +69,8 @@ impl JobRef {
         Self { index: Some(index), ..self }
     }
 
-    /// The id that was typed: the job's, or that of the task's array. 0 for `last`, until [`JobRef::known`] has asked.
+    /// The id that was typed: the job's, or that of the task's array. 0 for `last`, until [`JobRef::resolve_alias`] has
+    /// asked.
     pub fn number(self) -> u64 {
         self.id.unwrap_or_default()
     }
@@ -84,7 +85,7 @@ impl JobRef {
     }
 
     /// The same with an id in place of `last`, or of a guest's name.
-    pub async fn known(self, client: &Client) -> Result<Self, Failure> {
+    pub async fn resolve_alias(self, client: &Client) -> Result<Self, Failure> {
         let id = match (self.id, self.guest) {
             (Some(id), _) => id,
             (None, Some((home, job_id))) => {
@@ -97,7 +98,7 @@ impl JobRef {
 
     /// The job's id. The ids of an array's tasks follow the array's own.
     pub async fn resolve(self, client: &Client) -> Result<u64, Failure> {
-        let named = self.known(client).await?;
+        let named = self.resolve_alias(client).await?;
         let (id, Some(index)) = (named.number(), named.index) else { return Ok(named.number()) };
         let array = array_of(client, id, &named).await?;
         let nth = nth_of(&array.ranges, index).ok_or_else(|| {
@@ -162,8 +163,8 @@ mod tests {
 
     #[test]
     fn a_task_is_named_by_its_array_and_index() {
-        assert_eq!("17_5".parse(), Ok(JobRef::of(17).task(5)));
-        assert_eq!("17".parse(), Ok(JobRef::of(17)));
+        assert_eq!("17_5".parse(), Ok(JobRef::from_id(17).task(5)));
+        assert_eq!("17".parse(), Ok(JobRef::from_id(17)));
         assert_eq!("last_5".parse(), Ok(JobRef { id: None, guest: None, index: Some(5) }));
         for text in ["17_5", "17", "last", "last_0", "eu_west-1/17"] {
             assert_eq!(text.parse::<JobRef>().map(|job| job.to_string()), Ok(text.to_owned()));

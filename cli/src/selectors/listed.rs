@@ -5,7 +5,7 @@ use std::str::FromStr;
 use proto::filter::{Facts, PENDING};
 use proto::{Client, v1};
 
-use super::words::Word;
+use super::words::JobSelector;
 use crate::array;
 use crate::connect::shown_user;
 use crate::exit::Failure;
@@ -53,7 +53,7 @@ impl Common {
 pub struct Selection {
     /// These jobs alone: 17 with the tasks of an array, 17_5, 17_50-99, 40-60, or last for your newest
     #[arg(value_name = "JOB")]
-    words: Vec<Word>,
+    words: Vec<JobSelector>,
     /// Your own jobs alone
     #[arg(long, visible_alias = "mine", conflicts_with = "user")]
     me: bool,
@@ -107,16 +107,16 @@ pub fn ended() -> Vec<String> {
 
 /// The jobs that a command lists: what the cluster is asked for, and what remains to be done where it knows no filters.
 #[derive(Clone, Debug, Default)]
-pub struct Chosen {
+pub struct JobQuery {
     pub filter: v1::JobFilter,
-    words: Vec<Word>,
+    words: Vec<JobSelector>,
 }
 
 impl Selection {
     /// Takes what stands behind the `-w` of `ares queue`: a job, or machines as behind that of squeue. Returns whether it is a
     /// job.
     pub fn also(&mut self, text: &str) -> bool {
-        let word = text.parse::<Word>();
+        let word = text.parse::<JobSelector>();
         let is_job = word.is_ok();
         match word {
             Ok(word) => self.words.push(word),
@@ -125,31 +125,31 @@ impl Selection {
         is_job
     }
 
-    pub async fn read(&self, client: &Client) -> Result<Chosen, Failure> {
+    pub async fn read(&self, client: &Client) -> Result<JobQuery, Failure> {
         let me = if self.me { shown_user(client).await? } else { String::new() };
         let mut words = Vec::new();
         for word in &self.words {
-            words.push(word.clone().known(client).await?);
+            words.push(word.clone().resolve_alias(client).await?);
         }
         Ok(self.chosen(words, me))
     }
 
     /// `me`: the caller's name in the cluster.
-    fn chosen(&self, words: Vec<Word>, me: String) -> Chosen {
+    fn chosen(&self, words: Vec<JobSelector>, me: String) -> JobQuery {
         let mut filter = self.by.filter();
         filter.users.extend(self.me.then_some(me));
-        filter.ids = words.iter().map(Word::ids).collect();
-        Chosen { filter, words }
+        filter.ids = words.iter().map(JobSelector::ids).collect();
+        JobQuery { filter, words }
     }
 }
 
-impl From<v1::JobFilter> for Chosen {
+impl From<v1::JobFilter> for JobQuery {
     fn from(filter: v1::JobFilter) -> Self {
         Self { filter, words: Vec::new() }
     }
 }
 
-impl Chosen {
+impl JobQuery {
     /// Whether jobs are wanted that have ended.
     pub fn with_ended(&self) -> bool {
         let ended = ended();
@@ -218,7 +218,7 @@ mod tests {
         of: Selection,
     }
 
-    fn chosen(line: &str) -> Chosen {
+    fn chosen(line: &str) -> JobQuery {
         let words = shlex::split(&format!("queue {line}")).expect("whole quotes");
         let Selection { words, me, by } =
             Line::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}")).of;
@@ -280,7 +280,7 @@ mod tests {
     fn what_ended_is_listed_back_to_a_time() {
         const SINCE_MS: i64 = 1_800_000_000_000;
         let filter = v1::JobFilter { since_unix_ms: SINCE_MS, ..Default::default() };
-        let chosen = Chosen::from(filter);
+        let chosen = JobQuery::from(filter);
         let ended = |ago_ms: i64| v1::Job { ended_unix_ms: SINCE_MS - ago_ms, ..Default::default() };
         assert!(chosen.has(&ended(-1)) && !chosen.has(&ended(1)));
         assert!(chosen.ends_with(Some(&ended(3 * 3_600_000))) && !chosen.ends_with(Some(&ended(1))));

@@ -8,9 +8,9 @@ mod pages;
 mod tasks;
 mod words;
 
-pub use found::{Found, Jobs, Target, none_named, spans};
+pub use found::{ResolvedJobs, Jobs, Target, none_named, spans};
 pub use job::{JobRef, OneJob};
-pub use listed::{Chosen, Selection, ended, states};
-pub use pages::{LONG_PAGE, PAGE, each_page};
-pub use tasks::{Steer, Tasks, UNSTARTED, instead};
-pub use words::Word;
+pub use listed::{JobQuery, Selection, ended, states};
+pub use pages::{BULK_PAGE_SIZE, PAGE_SIZE, each_page};
+pub use tasks::{TaskAction, Tasks, UNSTARTED, instead};
+pub use words::JobSelector;

@@ -3,9 +3,9 @@
 use proto::{Client, Error, v1};
 
 /// Jobs per request.
-pub const PAGE: u32 = 500;
+pub const PAGE_SIZE: u32 = 500;
 /// The same for a list that is read to its end. Replicas send fewer where they must.
-pub const LONG_PAGE: u32 = 20_000;
+pub const BULK_PAGE_SIZE: u32 = 20_000;
 
 /// Gives each page of a list to `take`, until that returns false.
 pub async fn each_page(

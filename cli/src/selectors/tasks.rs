@@ -5,9 +5,9 @@ use std::fmt;
 use proto::{Client, reason, v1};
 
 use super::job::{JobRef, array_of};
-use crate::array::{RANGES, all_indexes, all_without, common, indexes, join, nth_of, unstarted};
+use crate::array::{MAX_RANGES, all_indexes, all_without, intersection, indexes, join, nth_of, unstarted};
 use crate::connect::calls::{known, read_mode, tasks_that_ended};
-use crate::connect::level::{Newer, level, needs_level};
+use crate::connect::level::{GatedOption, level, needs_level};
 use crate::connect::user;
 use crate::exit::{CONFLICT, Failure, NOT_FOUND};
 
@@ -26,22 +26,22 @@ impl fmt::Display for Tasks {
 }
 
 /// Needs a newer cluster.
-pub const UNSTARTED: &[Newer] = &[(true, "cancelling tasks that have not started", 2)];
+pub const UNSTARTED: &[GatedOption] = &[(true, "cancelling tasks that have not started", 2)];
 
 /// What can be done to tasks without ending them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Steer {
+pub enum TaskAction {
     Hold,
     Release,
     Requeue,
 }
 
-impl Steer {
+impl TaskAction {
     fn name(self) -> &'static str {
         match self {
-            Steer::Hold => "hold",
-            Steer::Release => "release",
-            Steer::Requeue => "requeue",
+            TaskAction::Hold => "hold",
+            TaskAction::Release => "release",
+            TaskAction::Requeue => "requeue",
         }
     }
 }
@@ -62,7 +62,7 @@ impl Tasks {
     fn named(&self, array: &v1::Array) -> Result<Vec<v1::IndexRange>, Failure> {
         let mut named = Vec::new();
         for range in &self.ranges {
-            let common = common(std::slice::from_ref(range), &array.ranges);
+            let common = intersection(std::slice::from_ref(range), &array.ranges);
             if common.is_empty() {
                 let what = format!("array {} has no task {}", self.array, indexes(std::slice::from_ref(range)));
                 return Err(Failure::new(NOT_FOUND, what).advise(format!("its indexes are {}", indexes(&array.ranges))));
@@ -117,7 +117,7 @@ impl Tasks {
         cancelled: &[v1::IndexRange],
         verb: &str,
     ) -> Result<Vec<JobRef>, Failure> {
-        let waiting = common(named, left);
+        let waiting = intersection(named, left);
         if !waiting.is_empty() && !all_without(left, named).is_empty() {
             let what = format!("tasks {} of array {} have not started", indexes(&waiting), self.array);
             let some = Self { array: self.array, ranges: waiting };
@@ -129,31 +129,31 @@ impl Tasks {
 
     /// Holds or releases those that have not started; a requeue leaves them in their places. Returns them, if there are any,
     /// and the jobs that the caller has to change.
-    pub async fn steer(&self, client: &Client, how: Steer) -> Result<(Option<Self>, Vec<JobRef>), Failure> {
+    pub async fn steer(&self, client: &Client, how: TaskAction) -> Result<(Option<Self>, Vec<JobRef>), Failure> {
         let (named, mut job) = (self.of_array(client).await?, self.whole(client).await?);
         let left = unstarted(&job);
-        let waiting = common(&named, &left);
+        let waiting = intersection(&named, &left);
         // The array's own release also ends its other holds, such as that after a restore.
-        let is_whole = how == Steer::Release && all_without(&left, &named).is_empty();
+        let is_whole = how == TaskAction::Release && all_without(&left, &named).is_empty();
         if waiting.is_empty() || is_whole || level(client).await? < 2 {
             return Ok((None, self.split(&named, &left, &job.cancelled_indexes, how.name())?));
         }
-        let ranges = if waiting.len() <= RANGES { waiting.clone() } else { self.ranges.clone() };
-        if ranges.len() > RANGES && how != Steer::Requeue {
+        let ranges = if waiting.len() <= MAX_RANGES { waiting.clone() } else { self.ranges.clone() };
+        if ranges.len() > MAX_RANGES && how != TaskAction::Requeue {
             let what =
-                format!("these are {} ranges of tasks that have not started, the limit is {RANGES}", waiting.len());
+                format!("these are {} ranges of tasks that have not started, the limit is {MAX_RANGES}", waiting.len());
             return Err(Failure::new(CONFLICT, what).advise(format!("name whole blocks, such as {}_50-99", self.array)));
         }
         let (request_id, array_job_id) = (proto::request_id(), self.array.number());
         let request = v1::SteerTasksRequest { request_id, array_job_id, ranges, user: user() };
         match how {
-            Steer::Hold => {
+            TaskAction::Hold => {
                 client.hold_tasks(request).await?;
                 // Some may have started in the meantime.
                 job = self.whole(client).await?;
             }
-            Steer::Release => drop(client.release_tasks(request).await?),
-            Steer::Requeue => {}
+            TaskAction::Release => drop(client.release_tasks(request).await?),
+            TaskAction::Requeue => {}
         }
         let outcomes = ["SUCCEEDED", "FAILED", "TIMED_OUT", "CANCELLED", "SKIPPED"];
         let ended = tasks_that_ended(client, array_job_id, &outcomes).await?;
@@ -165,14 +165,14 @@ impl Tasks {
         let array = array_of(client, self.array.number(), self).await?;
         let named = self.named(&array)?;
         let by_ranges = needs_level(client, UNSTARTED).await;
-        if by_ranges.is_ok() && self.ranges.len() <= RANGES {
+        if by_ranges.is_ok() && self.ranges.len() <= MAX_RANGES {
             return self.cancel_ranges(client, self.ranges.clone()).await;
         }
         let request = v1::GetJobRequest { job_id: self.array.number(), read: read_mode(false) };
         let job = client.get_job(request).await?;
         let left = unstarted(&job);
         let (waiting, begun): (Vec<v1::IndexRange>, Vec<v1::IndexRange>) =
-            named.into_iter().partition(|range| !common(std::slice::from_ref(range), &left).is_empty());
+            named.into_iter().partition(|range| !intersection(std::slice::from_ref(range), &left).is_empty());
         let mut is_done = false;
         if !waiting.is_empty() {
             by_ranges?;
@@ -194,10 +194,10 @@ impl Tasks {
         gaps.sort_unstable_by_key(|range| range.first);
         join(&mut gaps);
         match (waiting.first(), waiting.last()) {
-            (Some(first), Some(last)) if gaps.len() > RANGES => Err(Failure::new(
+            (Some(first), Some(last)) if gaps.len() > MAX_RANGES => Err(Failure::new(
                 CONFLICT,
                 format!(
-                    "array {} can leave out {RANGES} ranges of tasks that have not started, and these make {}: nothing was cancelled",
+                    "array {} can leave out {MAX_RANGES} ranges of tasks that have not started, and these make {}: nothing was cancelled",
                     self.array,
                     gaps.len()
                 ),
@@ -253,7 +253,7 @@ mod tests {
     #[test]
     fn what_has_not_started_is_changed_with_its_array() {
         let jobs = |named: &str, left: &str, cancelled: &str| {
-            let tasks = Tasks { array: JobRef::of(17), ranges: ranges(named) };
+            let tasks = Tasks { array: JobRef::from_id(17), ranges: ranges(named) };
             let jobs = tasks.split(&ranges(named), &ranges(left), &ranges(cancelled), "hold");
             jobs.map(|jobs| jobs.iter().map(JobRef::to_string).collect::<Vec<_>>().join(" "))
                 .map_err(|failure| format!("{}. {}", failure.message, failure.advice))
@@ -267,7 +267,7 @@ mod tests {
     #[test]
     fn tasks_are_left_out_in_few_ranges() {
         let gaps = |waiting: &str, cancelled: &[v1::IndexRange]| {
-            let tasks = Tasks { array: JobRef::of(17), ranges: Vec::new() };
+            let tasks = Tasks { array: JobRef::from_id(17), ranges: Vec::new() };
             tasks
                 .gaps(&ranges(waiting), cancelled)
                 .map_err(|failure| format!("{}. {}", failure.message, failure.advice))

@@ -11,10 +11,10 @@ use crate::array;
 use crate::exit::Failure;
 
 /// Most ranges of indexes that a word may name.
-const RANGES: usize = 10_000;
+const MAX_RANGES: usize = 10_000;
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Word {
+pub enum JobSelector {
     Job(JobRef),
     /// Several tasks of an array.
     Tasks(Tasks),
@@ -22,16 +22,16 @@ pub enum Word {
     Span(u64, u64),
 }
 
-impl FromStr for Word {
+impl FromStr for JobSelector {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let job = || text.parse().map(Word::Job);
+        let job = || text.parse().map(JobSelector::Job);
         let number = |text: &str| text.parse::<u64>().ok();
         if let Some((first, last)) = text.split_once('-').and_then(|(first, last)| number(first).zip(number(last))) {
             return match first.cmp(&last) {
-                std::cmp::Ordering::Less => Ok(Word::Span(first, last)),
-                std::cmp::Ordering::Equal => Ok(Word::Job(JobRef::of(first))),
+                std::cmp::Ordering::Less => Ok(JobSelector::Span(first, last)),
+                std::cmp::Ordering::Equal => Ok(JobSelector::Job(JobRef::from_id(first))),
                 std::cmp::Ordering::Greater => Err(format!("{text} ends before it begins")),
             };
         }
@@ -40,55 +40,55 @@ impl FromStr for Word {
         };
         let Ok(array) = id.parse::<JobRef>() else { return job() };
         let list = list.strip_prefix('[').and_then(|list| list.strip_suffix(']')).unwrap_or(list);
-        let ranges = array::read(list, RANGES)?.ranges;
+        let ranges = array::read(list, MAX_RANGES)?.ranges;
         Ok(match ranges.as_slice() {
-            [one] if one.first == one.last => Word::Job(array.task(one.first)),
-            _ => Word::Tasks(Tasks { array, ranges }),
+            [one] if one.first == one.last => JobSelector::Job(array.task(one.first)),
+            _ => JobSelector::Tasks(Tasks { array, ranges }),
         })
     }
 }
 
-impl fmt::Display for Word {
+impl fmt::Display for JobSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Word::Job(job) => job.fmt(f),
-            Word::Tasks(tasks) => tasks.fmt(f),
-            Word::Span(first, last) => write!(f, "{first}-{last}"),
+            JobSelector::Job(job) => job.fmt(f),
+            JobSelector::Tasks(tasks) => tasks.fmt(f),
+            JobSelector::Span(first, last) => write!(f, "{first}-{last}"),
         }
     }
 }
 
-impl Word {
+impl JobSelector {
     /// The same with the newest job's id in place of `last`.
-    pub async fn known(self, client: &Client) -> Result<Self, Failure> {
+    pub async fn resolve_alias(self, client: &Client) -> Result<Self, Failure> {
         Ok(match self {
-            Word::Job(job) => Word::Job(job.known(client).await?),
-            Word::Tasks(Tasks { array, ranges }) => Word::Tasks(Tasks { array: array.known(client).await?, ranges }),
-            Word::Span(..) => self,
+            JobSelector::Job(job) => JobSelector::Job(job.resolve_alias(client).await?),
+            JobSelector::Tasks(Tasks { array, ranges }) => JobSelector::Tasks(Tasks { array: array.resolve_alias(client).await?, ranges }),
+            JobSelector::Span(..) => self,
         })
     }
 
     /// Ids of jobs and arrays, which may have more tasks than the word names.
     pub fn ids(&self) -> v1::IdRange {
         let (first, last) = match self {
-            Word::Job(job) => (job.number(), job.number()),
-            Word::Tasks(tasks) => (tasks.array.number(), tasks.array.number()),
-            Word::Span(first, last) => (*first, *last),
+            JobSelector::Job(job) => (job.number(), job.number()),
+            JobSelector::Tasks(tasks) => (tasks.array.number(), tasks.array.number()),
+            JobSelector::Span(first, last) => (*first, *last),
         };
         v1::IdRange { first, last }
     }
 
     /// Whether it is a job's id, which needs no question to the cluster.
     pub fn is_id(&self) -> bool {
-        matches!(self, Word::Job(job) if job.number() > 0 && job.index().is_none())
+        matches!(self, JobSelector::Job(job) if job.number() > 0 && job.index().is_none())
     }
 
     /// The indexes, if the word names tasks of an array by them.
     pub fn indexes(&self) -> Option<Vec<v1::IndexRange>> {
         match self {
-            Word::Job(job) => job.index().map(|index| vec![v1::IndexRange { first: index, last: index }]),
-            Word::Tasks(tasks) => Some(tasks.ranges.clone()),
-            Word::Span(..) => None,
+            JobSelector::Job(job) => job.index().map(|index| vec![v1::IndexRange { first: index, last: index }]),
+            JobSelector::Tasks(tasks) => Some(tasks.ranges.clone()),
+            JobSelector::Span(..) => None,
         }
     }
 
@@ -98,9 +98,9 @@ impl Word {
         let is_named = |id: u64| id != 0 && (ids.first..=ids.last).contains(&id);
         match (self.indexes(), job.array_job_id) {
             // A span has tasks with their array alone.
-            (None, array) if array != 0 && matches!(self, Word::Span(..)) => is_named(array),
+            (None, array) if array != 0 && matches!(self, JobSelector::Span(..)) => is_named(array),
             (None, array) => is_named(job.id) || is_named(array),
-            (Some(indexes), 0) => is_named(job.id) && !array::common(&indexes, &array::unstarted(job)).is_empty(),
+            (Some(indexes), 0) => is_named(job.id) && !array::intersection(&indexes, &array::unstarted(job)).is_empty(),
             (Some(indexes), array) => is_named(array) && array::nth_of(&indexes, job.array_index).is_some(),
         }
     }
@@ -113,7 +113,7 @@ mod tests {
     #[test]
     fn tasks_are_named_by_indexes_with_and_without_brackets() {
         let read = |text: &str| match text.parse() {
-            Ok(Word::Job(job)) => Ok(format!("job {job}")),
+            Ok(JobSelector::Job(job)) => Ok(format!("job {job}")),
             Ok(word) => Ok(word.to_string()),
             Err(wrong) => Err(wrong),
         };
@@ -159,7 +159,7 @@ mod tests {
             ("18-30", false, false),
             ("1-16", false, false),
         ] {
-            let word: Word = text.parse().expect("a word");
+            let word: JobSelector = text.parse().expect("a word");
             assert_eq!((word.has(&sweep), word.has(&task)), (of_sweep, of_task), "{text}");
         }
     }

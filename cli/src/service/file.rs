@@ -59,9 +59,9 @@ impl Service {
 
     /// Refuses a file with which the service would not start, as far as that shows without a start, and names all mistakes. Returns remarks
     /// on any other.
-    pub fn judge(self, path: &Path) -> Result<Vec<String>, Vec<Failure>> {
+    pub fn validate(self, path: &Path) -> Result<Vec<String>, Vec<Failure>> {
         let (file, mut mistakes) = File::scan(path, path, self).map_err(|failure| vec![failure])?;
-        let mut remarks = file.remarks();
+        let mut remarks = file.warnings();
         let mut words: Vec<OsString> =
             ["ares", self.verb()].map(OsString::from).into_iter().chain(file.words()).collect();
         if !file.has(DIR) {
@@ -170,7 +170,7 @@ impl File {
     }
 
     /// The parser's refusal with the place in the file, if it is about one of its settings.
-    pub fn explained(&self, error: &clap::Error) -> Option<Failure> {
+    pub fn locate_error(&self, error: &clap::Error) -> Option<Failure> {
         Some(self.placed(self.refused(error)?, &in_one_line(error)))
     }
 
@@ -210,7 +210,7 @@ impl File {
                 return Err(mistakes);
             }
         };
-        mistakes.extend(cli.command.mistakes(&cli.global).into_iter().map(|mistake| self.found(mistake)));
+        mistakes.extend(cli.command.validate(&cli.global).into_iter().map(|mistake| self.found(mistake)));
         if mistakes.is_empty() { Ok(cli) } else { Err(mistakes) }
     }
 
@@ -224,7 +224,7 @@ impl File {
     }
 
     /// What is amiss with a valid file.
-    pub fn remarks(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<String> {
         let over = self.over.iter().map(|(key, line)| {
             format!(
                 "line {line}: {key} was for the first start. Take it out: if this replica's disk is missing one day, the replica would begin \
@@ -301,26 +301,26 @@ fn declared(table: &DeTable<'_>) -> Result<String, String> {
 }
 
 /// A command line with what the service's file adds to it.
-pub struct Completed {
+pub struct ExpandedArgs {
     pub words: Vec<OsString>,
     /// What the file adds; `None`: no file is read.
     pub file: Option<File>,
 }
 
 /// Completes what the user typed. An agent may go on with what its file said before: see [`former`].
-pub fn completed(typed: &[OsString]) -> Result<Completed, Failure> {
-    complete(typed, former::kept())
+pub fn expand_args(typed: &[OsString]) -> Result<ExpandedArgs, Failure> {
+    complete(typed, former::fallback_copy())
 }
 
 /// The same with what the file says now.
-pub fn completed_anew(typed: &[OsString]) -> Result<Completed, Failure> {
+pub fn completed_anew(typed: &[OsString]) -> Result<ExpandedArgs, Failure> {
     complete(typed, None)
 }
 
 /// `copy`: what is read in place of the service's file. With `--dir` and without `--config` no file is read: the machine's own file is not
 /// that of a replica or an agent in another directory.
-fn complete(typed: &[OsString], copy: Option<PathBuf>) -> Result<Completed, Failure> {
-    let as_typed = || Completed { words: typed.to_vec(), file: None };
+fn complete(typed: &[OsString], copy: Option<PathBuf>) -> Result<ExpandedArgs, Failure> {
+    let as_typed = || ExpandedArgs { words: typed.to_vec(), file: None };
     // Other commands need not be parsed twice.
     if !Service::ALL.iter().any(|service| typed.iter().any(|word| word == service.verb())) {
         return Ok(as_typed());
@@ -344,7 +344,7 @@ fn complete(typed: &[OsString], copy: Option<PathBuf>) -> Result<Completed, Fail
     });
     let path = named.is_none().then(|| [OsString::from("--config"), path.into()]).into_iter().flatten();
     let words = typed.iter().cloned().chain(path).chain(file.words()).collect();
-    Ok(Completed { words, file: Some(file) })
+    Ok(ExpandedArgs { words, file: Some(file) })
 }
 
 /// Whether the user or the environment says this option. An empty variable says nothing.
@@ -471,7 +471,7 @@ mod tests {
         let (_dir, path) =
             file_of(b"dir = \"/d\"\nlisten = \"a:1\"\nsecure = true\nbootstrap = true\nlog = \"info\"\n");
         let added = |line: &str| {
-            let completed = completed(&words(line, &path)).unwrap_or_else(|failure| panic!("{}", failure.message));
+            let completed = expand_args(&words(line, &path)).unwrap_or_else(|failure| panic!("{}", failure.message));
             let words: Vec<String> = completed.words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
             assert!(Cli::try_parse_from(&completed.words).is_ok(), "{line}: {words:?}");
             completed.file.map(|file| file.settings.into_keys().collect::<Vec<_>>().join(" "))
@@ -487,9 +487,9 @@ mod tests {
     fn a_refusal_of_the_parser_names_the_line() {
         let (_dir, path) = file_of(b"dir = \"/d\"\n\ncontainment = \"chroot\"\n");
         let completed =
-            completed(&words("agent --config FILE", &path)).unwrap_or_else(|failure| panic!("{}", failure.message));
+            expand_args(&words("agent --config FILE", &path)).unwrap_or_else(|failure| panic!("{}", failure.message));
         let error = Cli::try_parse_from(&completed.words).expect_err("no such kind");
-        let told = completed.file.and_then(|file| file.explained(&error)).expect("it is about the file").message;
+        let told = completed.file.and_then(|file| file.locate_error(&error)).expect("it is about the file").message;
         assert!(told.contains("own.toml, line 3: invalid value 'chroot'") && told.contains("pidns"), "{told}");
     }
 
@@ -500,7 +500,7 @@ mod tests {
             let path = dir.path().join(name);
             std::fs::write(&path, text).expect("a file");
             let service = Service::of_file(&path).map_err(|failure| vec![failure])?;
-            service.judge(&path)
+            service.validate(&path)
         };
         let told = |judged: Result<Vec<String>, Vec<Failure>>| {
             let mistakes = judged.err().unwrap_or_default().into_iter().map(|mistake| mistake.message);
@@ -535,7 +535,7 @@ mod tests {
     fn the_file_that_was_read_is_known_to_the_service() {
         let (_dir, path) = file_of(b"dir = \"/d\"\n");
         let completed =
-            completed(&words("agent --config FILE", &path)).unwrap_or_else(|failure| panic!("{}", failure.message));
+            expand_args(&words("agent --config FILE", &path)).unwrap_or_else(|failure| panic!("{}", failure.message));
         let cli = Cli::try_parse_from(completed.words).unwrap_or_else(|error| panic!("{error}"));
         assert!(matches!(cli.command, Command::Agent(_)));
         let same = completed.file.expect("it was read");

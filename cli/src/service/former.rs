@@ -12,15 +12,15 @@ const FORMER: &str = "ARES_FORMER_SETTINGS";
 /// Names the copy that an agent reads in place of its file.
 const KEPT: &str = "ARES_KEPT_SETTINGS";
 /// An agent that ends later than this after its start does so for another reason than its settings.
-const TRIAL: Duration = Duration::from_secs(300);
+const TRIAL_PERIOD: Duration = Duration::from_secs(300);
 
 /// The copy that this process reads in place of its file.
-pub fn kept() -> Option<PathBuf> {
+pub fn fallback_copy() -> Option<PathBuf> {
     std::env::var_os(KEPT).filter(|path| !path.is_empty()).map(PathBuf::from)
 }
 
 /// The variables for a new start: with the changed file, and a way back to this copy; or with the same settings as before.
-pub fn ways(former: Option<&Path>) -> Vec<(&'static str, &Path)> {
+pub fn restart_variables(former: Option<&Path>) -> Vec<(&'static str, &Path)> {
     let none = Path::new("");
     former.map_or_else(|| vec![(FORMER, none)], |former| vec![(FORMER, former), (KEPT, none)])
 }
@@ -28,7 +28,7 @@ pub fn ways(former: Option<&Path>) -> Vec<(&'static str, &Path)> {
 /// An agent that ended with this failure so long after its start begins again with its former settings, if it had others. Returns only if
 /// that is not so.
 pub fn go_back(failure: Failure, after: Duration) -> Failure {
-    let former = std::env::var_os(FORMER).filter(|former| !former.is_empty() && after < TRIAL);
+    let former = std::env::var_os(FORMER).filter(|former| !former.is_empty() && after < TRIAL_PERIOD);
     let Some(former) = former else { return failure };
     failure.report();
     eprintln!(

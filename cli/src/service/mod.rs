@@ -6,6 +6,6 @@ pub mod former;
 mod reload;
 mod systemd;
 
-pub use file::{Completed, File, Service, completed, completed_anew};
+pub use file::{ExpandedArgs, File, Service, expand_args, completed_anew};
 pub use reload::Reload;
 pub use systemd::Systemd;

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
-use gpu_agent::shim::record::replace;
+use gpu_agent::shim::record::write_atomically;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::spawn_blocking;
 
-use super::{Completed, File, completed, completed_anew, former};
+use super::{ExpandedArgs, File, expand_args, completed_anew, former};
 use crate::exit::{FAILURE, Failure};
 use crate::logging;
 
@@ -33,11 +33,11 @@ impl Reload {
         }
         let hangup = signal(SignalKind::hangup())?;
         let words: Vec<OsString> = std::env::args_os().collect();
-        let Some(before) = completed(&words)?.file else { return Ok(None) };
-        for remark in before.remarks() {
+        let Some(before) = expand_args(&words)?.file else { return Ok(None) };
+        for remark in before.warnings() {
             tracing::warn!(file = %before.path().display(), "{remark}");
         }
-        if former::kept().is_some() {
+        if former::fallback_copy().is_some() {
             tracing::error!(
                 "this service does not run with what {} says, and goes on with what it said before: correct it, and reload it",
                 before.path().display()
@@ -72,18 +72,18 @@ impl Reload {
     /// Keeps the present settings in this directory of an agent, which then starts again with others; returns where.
     pub async fn keep_former(&self, dir: &Path) -> io::Result<PathBuf> {
         let (text, path) = (self.before.text().to_owned(), dir.join(FORMER));
-        let keep = move || replace(&path, text.as_bytes(), false).map(|()| path);
+        let keep = move || write_atomically(&path, text.as_bytes(), false).map(|()| path);
         spawn_blocking(keep).await.map_err(io::Error::other)?
     }
 }
 
 /// Takes over what can change, and returns the keys of the rest; or all that is wrong with the file.
 fn read(words: &[OsString], before: &File) -> Result<Vec<String>, Vec<Failure>> {
-    let Completed { words, file } = completed_anew(words).map_err(|failure| vec![failure])?;
+    let ExpandedArgs { words, file } = completed_anew(words).map_err(|failure| vec![failure])?;
     let Some(file) = file else { return Ok(Vec::new()) };
     let cli = file.parse(words)?;
     let mut keys = before.differences(&file);
-    logging::choose(&cli.global.log);
+    logging::set_filter(&cli.global.log);
     let path = file.path().display();
     tracing::info!(file = %path, log = cli.global.log, ?keys, "read again; the keys are those that changed since the start");
     keys.retain(|key| key != LOG);

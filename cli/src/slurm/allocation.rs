@@ -8,8 +8,8 @@ use std::time::Duration;
 use proto::{Client, v1};
 use tokio_stream::StreamExt;
 
-use super::fault::Fault;
-use super::step::beside;
+use super::fault::SlurmError;
+use super::step::exec_command;
 use crate::connect::follow::Follower;
 use crate::texts::end::ending;
 
@@ -36,7 +36,7 @@ pub struct Holder(Child);
 
 impl Holder {
     pub fn keep(job_id: u64) -> io::Result<Self> {
-        let mut command = beside(job_id, 0)?;
+        let mut command = exec_command(job_id, 0)?;
         // Ctrl-C is for the tasks.
         command.args(["--", "sh", "-c", TELLS]).process_group(0);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
@@ -53,16 +53,16 @@ impl Holder {
 }
 
 /// Waits until the job has its machines.
-pub async fn granted(follower: &Follower, job_id: u64) -> Result<v1::Job, Fault> {
+pub async fn granted(follower: &Follower, job_id: u64) -> Result<v1::Job, SlurmError> {
     let job = until(follower, job_id, |job| job.state == "RUNNING").await?;
     match ending(&job) {
-        Some((how, _)) => Err(Fault::new(format!("Job allocation {job_id} has been revoked: {how}"))),
+        Some((how, _)) => Err(SlurmError::new(format!("Job allocation {job_id} has been revoked: {how}"))),
         None => Ok(job),
     }
 }
 
 /// Waits until the job is so, or has ended.
-pub async fn until(follower: &Follower, job_id: u64, is_so: impl Fn(&v1::Job) -> bool) -> Result<v1::Job, Fault> {
+pub async fn until(follower: &Follower, job_id: u64, is_so: impl Fn(&v1::Job) -> bool) -> Result<v1::Job, SlurmError> {
     loop {
         let watch = async |client: Client| client.watch_job(v1::WatchJobRequest { job_id, output: false }).await;
         let mut updates = follower.call(job_id, watch).await?;

@@ -3,17 +3,17 @@
 use nix::unistd::{Uid, User};
 use trace_simulator::slurm::machines;
 
-use super::fault::Fault;
+use super::fault::SlurmError;
 use super::getopt::Line;
-use super::seen::Seen;
+use super::seen::SlurmJob;
 
 /// Most machines of `--nodelist`.
-const MACHINES: usize = 100_000;
+const MAX_HOSTLIST_NODES: usize = 100_000;
 
 /// The values of an option, and what one of them must be; no values = anything.
-pub type Filter = (Vec<String>, fn(&Seen) -> String);
+pub type Filter = (Vec<String>, fn(&SlurmJob) -> String);
 
-pub fn passes((wanted, of): &Filter, seen: &Seen) -> bool {
+pub fn passes((wanted, of): &Filter, seen: &SlurmJob) -> bool {
     // A job may have several partitions.
     wanted.is_empty() || of(seen).split(',').any(|its| wanted.iter().any(|wanted| wanted == its))
 }
@@ -28,12 +28,12 @@ pub fn users(line: &Line) -> Vec<String> {
 }
 
 /// The machines of `--nodelist`.
-pub fn nodes(line: &Line) -> Result<Vec<String>, Fault> {
+pub fn nodes(line: &Line) -> Result<Vec<String>, SlurmError> {
     let named = line.value("nodelist").unwrap_or_default();
-    machines(named, MACHINES).ok_or_else(|| Fault::new(format!("'{named}' invalid entry for --nodelist")))
+    machines(named, MAX_HOSTLIST_NODES).ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --nodelist")))
 }
 
 /// Whether a job is, or was, on one of these machines; none = any.
-pub fn is_on(seen: &Seen, nodes: &[String]) -> bool {
+pub fn is_on(seen: &SlurmJob, nodes: &[String]) -> bool {
     nodes.is_empty() || seen.nodes().iter().any(|its| nodes.iter().any(|named| named == its))
 }

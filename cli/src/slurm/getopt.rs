@@ -1,7 +1,7 @@
 //! Command lines as Slurm's programs read them: with getopt_long of the GNU C library, whose rules and messages clients rely on.
 
-use super::fault::Fault;
-use super::listed::{Here, Opt, Takes};
+use super::fault::SlurmError;
+use super::listed::{Support, Opt, Arity};
 
 /// A program that Slurm has, by its options.
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub struct Program {
 
 /// An option of a command line, by its long name.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Said {
+pub struct ParsedOption {
     pub name: &'static str,
     pub value: Option<String>,
 }
@@ -30,7 +30,7 @@ pub struct Said {
 /// What a command line says.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Line {
-    pub said: Vec<Said>,
+    pub said: Vec<ParsedOption>,
     pub operands: Vec<String>,
     /// So many of the first options were not typed: the environment or a script says them.
     pub inherited: usize,
@@ -57,10 +57,10 @@ impl Line {
     }
 
     /// The value as a number.
-    pub fn number(&self, name: &str) -> Result<Option<u32>, Fault> {
+    pub fn number(&self, name: &str) -> Result<Option<u32>, SlurmError> {
         let read = |value: &str| {
             let number = value.trim().parse().ok();
-            number.ok_or_else(|| Fault::new(format!("Invalid numeric value {value:?} for --{name}.")))
+            number.ok_or_else(|| SlurmError::new(format!("Invalid numeric value {value:?} for --{name}.")))
         };
         self.value(name).map(read).transpose()
     }
@@ -82,29 +82,29 @@ impl Program {
     pub fn said_by(&self, variable: impl Fn(&str) -> Option<String>) -> Line {
         let one = |(name, option): &(&str, &'static str)| {
             let value = variable(name)?;
-            let needs_value = self.all().any(|it| it.long == *option && it.takes == Takes::Value);
+            let needs_value = self.all().any(|it| it.long == *option && it.takes == Arity::Value);
             if needs_value && value.is_empty() {
                 return None;
             }
-            let has_value = self.all().any(|it| it.long == *option && it.takes != Takes::Nothing);
-            Some(Said { name: option, value: Some(value).filter(|value| has_value && !value.is_empty()) })
+            let has_value = self.all().any(|it| it.long == *option && it.takes != Arity::Nothing);
+            Some(ParsedOption { name: option, value: Some(value).filter(|value| has_value && !value.is_empty()) })
         };
         Line { said: self.variables.iter().filter_map(one).collect(), ..Line::default() }
     }
 
     /// Reads the words behind the program's name. Options that can't be had are refused by name.
-    pub fn read(&self, words: impl IntoIterator<Item = String>) -> Result<Line, Fault> {
+    pub fn read(&self, words: impl IntoIterator<Item = String>) -> Result<Line, SlurmError> {
         let line = self.parsed(words)?;
         for said in &line.said {
             let option = self.all().find(|option| option.long == said.name);
-            if let Some(Here::No(near)) = option.map(|option| option.here) {
-                return Err(Fault::new(format!("--{} can't be had: {near}", said.name)));
+            if let Some(Support::No(near)) = option.map(|option| option.here) {
+                return Err(SlurmError::new(format!("--{} can't be had: {near}", said.name)));
             }
         }
         Ok(line)
     }
 
-    fn parsed(&self, words: impl IntoIterator<Item = String>) -> Result<Line, Fault> {
+    fn parsed(&self, words: impl IntoIterator<Item = String>) -> Result<Line, SlurmError> {
         let mut line = Line::default();
         let mut words = words.into_iter();
         while let Some(word) = words.next() {
@@ -119,17 +119,17 @@ impl Program {
                 };
                 let option = self.by_long(typed)?;
                 let value = match (option.takes, value) {
-                    (Takes::Nothing, Some(_)) => {
+                    (Arity::Nothing, Some(_)) => {
                         return Err(self.wrong(format!("option '--{}' doesn't allow an argument", option.long)));
                     }
-                    (Takes::Value, None) => Some(
+                    (Arity::Value, None) => Some(
                         words
                             .next()
                             .ok_or_else(|| self.wrong(format!("option '--{}' requires an argument", option.long)))?,
                     ),
                     (_, value) => value,
                 };
-                line.said.push(Said { name: option.long, value });
+                line.said.push(ParsedOption { name: option.long, value });
             } else if word.len() > 1 && word.starts_with('-') {
                 self.read_letters(&word[1..], &mut words, &mut line.said)?;
             } else {
@@ -148,22 +148,22 @@ impl Program {
         &self,
         letters: &str,
         words: &mut impl Iterator<Item = String>,
-        said: &mut Vec<Said>,
-    ) -> Result<(), Fault> {
+        said: &mut Vec<ParsedOption>,
+    ) -> Result<(), SlurmError> {
         for (at, letter) in letters.char_indices() {
             let option = self.all().find(|option| option.short == Some(letter));
             let option = option.ok_or_else(|| self.wrong(format!("invalid option -- '{letter}'")))?;
             let rest = &letters[at + letter.len_utf8()..];
             let value = match option.takes {
-                Takes::Nothing => None,
+                Arity::Nothing => None,
                 _ if !rest.is_empty() => Some(rest.to_owned()),
-                Takes::Perhaps => None,
-                Takes::Value => {
+                Arity::Perhaps => None,
+                Arity::Value => {
                     Some(words.next().ok_or_else(|| self.wrong(format!("option requires an argument -- '{letter}'")))?)
                 }
             };
             let is_over = value.is_some();
-            said.push(Said { name: option.long, value });
+            said.push(ParsedOption { name: option.long, value });
             if is_over {
                 break;
             }
@@ -172,7 +172,7 @@ impl Program {
     }
 
     /// An option by its name, or by the beginning of its name alone.
-    fn by_long(&self, typed: &str) -> Result<&'static Opt, Fault> {
+    fn by_long(&self, typed: &str) -> Result<&'static Opt, SlurmError> {
         let names = || {
             let own = self.all().map(|option| (option.long, option.long));
             own.chain(self.aliases.iter().copied())
@@ -194,8 +194,8 @@ impl Program {
         option.ok_or_else(|| self.wrong(format!("unrecognized option '--{typed}'")))
     }
 
-    fn wrong(&self, what: String) -> Fault {
-        Fault::named(format!("{what}\nTry \"{} --help\" for more information", self.name))
+    fn wrong(&self, what: String) -> SlurmError {
+        SlurmError::named(format!("{what}\nTry \"{} --help\" for more information", self.name))
     }
 }
 
@@ -205,12 +205,12 @@ mod tests {
     use crate::slurm::listed::opt;
 
     const OPTIONS: &[Opt] = &[
-        opt("array", 'r', Takes::Nothing, Here::Yes),
-        opt("format", 'o', Takes::Value, Here::Yes),
-        opt("jobs", 'j', Takes::Perhaps, Here::Yes),
-        opt("noheader", 'n', Takes::Nothing, Here::Yes),
-        opt("ntasks-per-node", '\0', Takes::Value, Here::Yes),
-        opt("node", '\0', Takes::Value, Here::No("it is a test")),
+        opt("array", 'r', Arity::Nothing, Support::Yes),
+        opt("format", 'o', Arity::Value, Support::Yes),
+        opt("jobs", 'j', Arity::Perhaps, Support::Yes),
+        opt("noheader", 'n', Arity::Nothing, Support::Yes),
+        opt("ntasks-per-node", '\0', Arity::Value, Support::Yes),
+        opt("node", '\0', Arity::Value, Support::No("it is a test")),
     ];
 
     const PROGRAM: Program = Program {
@@ -227,7 +227,7 @@ mod tests {
         let program = Program { runs_a_command, ..PROGRAM };
         let line = program.read(words.split_whitespace().map(str::to_owned));
         let line = line.map_err(|fault| fault.lines("sx"))?;
-        let said = |said: &Said| match &said.value {
+        let said = |said: &ParsedOption| match &said.value {
             Some(value) => format!("{}={value}", said.name),
             None => said.name.to_owned(),
         };

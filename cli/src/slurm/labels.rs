@@ -5,7 +5,7 @@ use std::collections::HashMap;
 /// The number of tasks, where there are several.
 pub const TASKS: &str = "tasks";
 /// The most that the value of a label has.
-const BYTES: usize = 128;
+const MAX_LABEL_BYTES: usize = 128;
 
 /// The label of a comment's part: `comment`, `comment-2`.
 fn part(nth: usize) -> String {
@@ -17,7 +17,7 @@ pub fn options(comment: Option<&str>, tasks: Option<u32>) -> Vec<String> {
     let mut words = Vec::new();
     let mut rest = comment.unwrap_or_default();
     while !rest.is_empty() {
-        let (first, more) = rest.split_at(rest.floor_char_boundary(BYTES));
+        let (first, more) = rest.split_at(rest.floor_char_boundary(MAX_LABEL_BYTES));
         words.push(format!("--label={}={first}", part(words.len() + 1)));
         rest = more;
     }
@@ -38,7 +38,7 @@ mod tests {
         let text = "a=b 训练 ".repeat(30);
         let pair = |word: &String| {
             let (name, value) = word.strip_prefix("--label=")?.split_once('=')?;
-            (value.len() <= BYTES).then(|| (name.to_owned(), value.to_owned()))
+            (value.len() <= MAX_LABEL_BYTES).then(|| (name.to_owned(), value.to_owned()))
         };
         let labels: HashMap<String, String> = options(Some(&text), Some(4)).iter().filter_map(pair).collect();
         assert_eq!((comment(&labels), labels[TASKS].as_str()), (text, "4"));

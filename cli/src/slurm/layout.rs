@@ -4,11 +4,11 @@ use gpu_agent::agent::slurm::spread;
 use gpu_agent::shim::steps::claims::Claim;
 
 use super::claims::Claims;
-use super::fault::Fault;
+use super::fault::SlurmError;
 
 /// A machine of the job.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct AllocatedNode {
     pub name: String,
     /// The job's first process there.
     pub rank: u32,
@@ -31,7 +31,7 @@ pub enum Gpus {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct LayoutRequest {
     pub nodes: Option<u32>,
     pub tasks: Option<u32>,
     pub on_node: Option<u32>,
@@ -48,8 +48,8 @@ pub struct Wanted {
 
 /// The tasks on one machine.
 #[derive(Debug)]
-pub struct Part {
-    pub place: Place,
+pub struct NodeTasks {
+    pub place: AllocatedNode,
     pub tasks: u32,
     /// The GPUs of all its tasks; empty = all.
     pub gpus: Vec<String>,
@@ -59,21 +59,21 @@ pub struct Part {
 /// GPUs, and what holds them and the cores of their tasks.
 type Held = (Vec<String>, Vec<Claim>);
 
-impl Wanted {
+impl LayoutRequest {
     /// The job's machines that the step may use, and how many tasks are on each of those that it gets.
-    fn shape(&self, places: &[Place]) -> Result<(Vec<Place>, Vec<u32>), Fault> {
-        let has = |list: &[String], place: &Place| list.contains(&place.name);
+    fn shape(&self, places: &[AllocatedNode]) -> Result<(Vec<AllocatedNode>, Vec<u32>), SlurmError> {
+        let has = |list: &[String], place: &AllocatedNode| list.contains(&place.name);
         let able = places.iter().skip(self.skipped).filter(|place| !has(&self.without, place));
-        let able: Vec<Place> = able.filter(|place| self.named.is_empty() || has(&self.named, place)).cloned().collect();
+        let able: Vec<AllocatedNode> = able.filter(|place| self.named.is_empty() || has(&self.named, place)).cloned().collect();
         if let Some(other) = self.named.iter().find(|name| !places.iter().any(|place| place.name == **name)) {
-            return Err(Fault::new(format!("Requested nodes are not in the job: {other}")));
+            return Err(SlurmError::new(format!("Requested nodes are not in the job: {other}")));
         }
         let all = able.len() as u32;
         let by_tasks = self.tasks.map(|tasks| self.on_node.map_or(tasks.min(all), |each| tasks.div_ceil(each.max(1))));
         let nodes = self.nodes.or(by_tasks).unwrap_or(all);
         if nodes == 0 || nodes > all {
             let what = "Requested node configuration is not available";
-            return Err(Fault::new(format!(
+            return Err(SlurmError::new(format!(
                 "Unable to create step: {what}: the job has {all} such machines, not {nodes}"
             )));
         }
@@ -88,7 +88,7 @@ impl Wanted {
     }
 
     /// The step's machines. `None`: too much is in use, by other steps.
-    pub fn place(&self, places: &[Place], claims: &Claims) -> Result<Option<Vec<Part>>, Fault> {
+    pub fn place(&self, places: &[AllocatedNode], claims: &Claims) -> Result<Option<Vec<NodeTasks>>, SlurmError> {
         let (able, counts) = self.shape(places)?;
         let mut counts = counts.into_iter().peekable();
         let mut parts = Vec::new();
@@ -98,7 +98,7 @@ impl Wanted {
             left -= 1;
             if let Some((gpus, claims)) = self.claim(&place, tasks, claims)? {
                 counts.next();
-                parts.push(Part { place, tasks, gpus, _claims: claims });
+                parts.push(NodeTasks { place, tasks, gpus, _claims: claims });
             } else if left < counts.len() {
                 return Ok(None);
             }
@@ -107,7 +107,7 @@ impl Wanted {
     }
 
     /// The GPUs of the tasks there, and what holds them and their cores. `None`: too few are free.
-    fn claim(&self, place: &Place, tasks: u32, claims: &Claims) -> Result<Option<Held>, Fault> {
+    fn claim(&self, place: &AllocatedNode, tasks: u32, claims: &Claims) -> Result<Option<Held>, SlurmError> {
         let gpus = match self.gpus {
             // The agent of another machine gives a GPU to one task alone, so tasks that share some see all.
             Gpus::OfNode(_) if !place.is_here && tasks > 1 => 0,
@@ -117,7 +117,7 @@ impl Wanted {
         };
         let Some(first) = place.gpus.get(..gpus as usize) else {
             let (has, node) = (place.gpus.len(), &place.name);
-            return Err(Fault::new(format!(
+            return Err(SlurmError::new(format!(
                 "Unable to create step: it asks for {gpus} GPUs, and the job has {has} on {node}"
             )));
         };
@@ -137,15 +137,15 @@ impl Wanted {
 mod tests {
     use super::*;
 
-    fn places() -> Vec<Place> {
+    fn places() -> Vec<AllocatedNode> {
         let place = |nth: u32| {
             let gpus = if nth == 0 { ["a", "b"].map(str::to_owned).to_vec() } else { Vec::new() };
-            Place { name: format!("n{nth}"), rank: nth, cores: 4, gpus, is_here: nth == 0 }
+            AllocatedNode { name: format!("n{nth}"), rank: nth, cores: 4, gpus, is_here: nth == 0 }
         };
         (0..3).map(place).collect()
     }
 
-    fn told(wanted: &Wanted) -> Result<String, String> {
+    fn rendered_layout(wanted: &LayoutRequest) -> Result<String, String> {
         let (able, counts) = wanted.shape(&places()).map_err(|fault| fault.lines("srun"))?;
         let pairs = able.iter().zip(counts).map(|(place, tasks)| format!("{}:{tasks}", place.name));
         Ok(pairs.collect::<Vec<_>>().join(" "))
@@ -153,31 +153,31 @@ mod tests {
 
     #[test]
     fn tasks_are_spread_in_blocks() {
-        let any = Wanted::default();
+        let any = LayoutRequest::default();
         for (wanted, told_as) in [
             (any.clone(), "n0:1 n1:1 n2:1"),
-            (Wanted { tasks: Some(1), ..any.clone() }, "n0:1"),
-            (Wanted { tasks: Some(5), ..any.clone() }, "n0:2 n1:2 n2:1"),
-            (Wanted { on_node: Some(2), ..any.clone() }, "n0:2 n1:2 n2:2"),
-            (Wanted { on_node: Some(4), tasks: Some(6), ..any.clone() }, "n0:4 n1:2"),
-            (Wanted { nodes: Some(1), tasks: Some(1), named: vec!["n2".into()], ..any.clone() }, "n2:1"),
-            (Wanted { nodes: Some(2), without: vec!["n0".into()], ..any.clone() }, "n1:1 n2:1"),
-            (Wanted { nodes: Some(1), skipped: 1, ..any.clone() }, "n1:1"),
+            (LayoutRequest { tasks: Some(1), ..any.clone() }, "n0:1"),
+            (LayoutRequest { tasks: Some(5), ..any.clone() }, "n0:2 n1:2 n2:1"),
+            (LayoutRequest { on_node: Some(2), ..any.clone() }, "n0:2 n1:2 n2:2"),
+            (LayoutRequest { on_node: Some(4), tasks: Some(6), ..any.clone() }, "n0:4 n1:2"),
+            (LayoutRequest { nodes: Some(1), tasks: Some(1), named: vec!["n2".into()], ..any.clone() }, "n2:1"),
+            (LayoutRequest { nodes: Some(2), without: vec!["n0".into()], ..any.clone() }, "n1:1 n2:1"),
+            (LayoutRequest { nodes: Some(1), skipped: 1, ..any.clone() }, "n1:1"),
         ] {
-            assert_eq!(told(&wanted).as_deref(), Ok(told_as), "{wanted:?}");
+            assert_eq!(rendered_layout(&wanted).as_deref(), Ok(told_as), "{wanted:?}");
         }
         assert!(
-            told(&Wanted { nodes: Some(4), ..any.clone() }).is_err_and(|told| told.contains("has 3 such machines"))
+            rendered_layout(&LayoutRequest { nodes: Some(4), ..any.clone() }).is_err_and(|told| told.contains("has 3 such machines"))
         );
-        assert!(told(&Wanted { named: vec!["x".into()], ..any }).is_err_and(|told| told.contains("not in the job: x")));
+        assert!(rendered_layout(&LayoutRequest { named: vec!["x".into()], ..any }).is_err_and(|told| told.contains("not in the job: x")));
     }
 
     #[test]
     fn steps_run_side_by_side_where_there_is_room() {
         let claims = Claims::alone().expect("a directory");
-        let step = |tasks, gpus| Wanted { nodes: Some(1), tasks: Some(tasks), cpus: 1, gpus, ..Wanted::default() };
-        let place = |wanted: &Wanted| wanted.place(&places(), &claims).expect("its files");
-        let on = |parts: &Option<Vec<Part>>| {
+        let step = |tasks, gpus| LayoutRequest { nodes: Some(1), tasks: Some(tasks), cpus: 1, gpus, ..LayoutRequest::default() };
+        let place = |wanted: &LayoutRequest| wanted.place(&places(), &claims).expect("its files");
+        let on = |parts: &Option<Vec<NodeTasks>>| {
             parts.as_ref().map(|parts| (parts[0].place.name.clone(), parts[0].gpus.clone()))
         };
         let first = place(&step(3, Gpus::OfTask(0)));
@@ -186,9 +186,9 @@ mod tests {
         assert_eq!(on(&first), Some(("n0".to_owned(), Vec::new())));
         assert_eq!(on(&second), Some(("n0".to_owned(), vec!["a".to_owned()])));
         assert_eq!(on(&third), Some(("n1".to_owned(), Vec::new())));
-        let all = Wanted { cpus: 1, ..Wanted::default() };
+        let all = LayoutRequest { cpus: 1, ..LayoutRequest::default() };
         assert!(place(&all).is_none(), "two machines are full");
-        assert!(place(&Wanted { overlaps: true, ..all.clone() }).is_some());
+        assert!(place(&LayoutRequest { overlaps: true, ..all.clone() }).is_some());
         drop((first, third));
         assert!(place(&all).is_some());
     }

@@ -4,7 +4,7 @@ use super::getopt::Program;
 
 /// Whether a value follows an option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takes {
+pub enum Arity {
     Nothing,
     Value,
     /// Only one that is joined to it: `--nice=5`.
@@ -13,7 +13,7 @@ pub enum Takes {
 
 /// What becomes of an option.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Here {
+pub enum Support {
     Yes,
     /// Yes, with this difference.
     But(&'static str),
@@ -27,12 +27,12 @@ pub enum Here {
 pub struct Opt {
     pub long: &'static str,
     pub short: Option<char>,
-    pub takes: Takes,
-    pub here: Here,
+    pub takes: Arity,
+    pub here: Support,
 }
 
 /// `short`: NUL for none.
-pub const fn opt(long: &'static str, short: char, takes: Takes, here: Here) -> Opt {
+pub const fn opt(long: &'static str, short: char, takes: Arity, here: Support) -> Opt {
     Opt { long, short: if short == '\0' { None } else { Some(short) }, takes, here }
 }
 
@@ -47,14 +47,14 @@ pub fn help(program: &Program) -> String {
         }
     }
     options.sort_by_key(|option| option.long);
-    let of = |is_it: fn(Here) -> bool| options.iter().copied().filter(move |option| is_it(option.here));
+    let of = |is_it: fn(Support) -> bool| options.iter().copied().filter(move |option| is_it(option.here));
     let mut text = format!("Usage: {} [OPTIONS]{}\n{}\n", program.name, program.operands, program.about);
-    let as_there = of(|here| here == Here::Yes).map(typed).collect::<Vec<_>>();
+    let as_there = of(|here| here == Support::Yes).map(typed).collect::<Vec<_>>();
     text.push_str(&section("As in Slurm:", &as_there));
-    text.push_str(&remarks("With a difference:", of(|here| matches!(here, Here::But(_)))));
-    let idle = of(|here| here == Here::Idle).map(typed).collect::<Vec<_>>();
+    text.push_str(&remarks("With a difference:", of(|here| matches!(here, Support::But(_)))));
+    let idle = of(|here| here == Support::Idle).map(typed).collect::<Vec<_>>();
     text.push_str(&section("Accepted without effect, since nothing depends on them here:", &idle));
-    text.push_str(&remarks("Refused:", of(|here| matches!(here, Here::No(_)))));
+    text.push_str(&remarks("Refused:", of(|here| matches!(here, Support::No(_)))));
     let variables = program.variables.iter().map(|(name, option)| format!("{name}=--{option}")).collect::<Vec<_>>();
     text.push_str(&section("Variables that say an option:", &variables));
     text
@@ -81,7 +81,7 @@ fn section(head: &str, names: &[String]) -> String {
 /// A line for each option with its remark.
 fn remarks<'a>(head: &str, options: impl Iterator<Item = &'a Opt>) -> String {
     let line = |option: &Opt| {
-        let (Here::But(remark) | Here::No(remark)) = option.here else { return String::new() };
+        let (Support::But(remark) | Support::No(remark)) = option.here else { return String::new() };
         format!("  {:<26} {remark}\n", typed(option))
     };
     let lines: String = options.map(line).collect();
@@ -95,11 +95,11 @@ mod tests {
     #[test]
     fn the_help_says_what_becomes_of_each_option() {
         const OPTIONS: &[Opt] = &[
-            opt("wait", 'W', Takes::Nothing, Here::But("it waits")),
-            opt("all", 'a', Takes::Nothing, Here::Yes),
-            opt("bb", '\0', Takes::Value, Here::No("there are none")),
-            opt("array", '\0', Takes::Value, Here::Yes),
-            opt("hint", '\0', Takes::Value, Here::Idle),
+            opt("wait", 'W', Arity::Nothing, Support::But("it waits")),
+            opt("all", 'a', Arity::Nothing, Support::Yes),
+            opt("bb", '\0', Arity::Value, Support::No("there are none")),
+            opt("array", '\0', Arity::Value, Support::Yes),
+            opt("hint", '\0', Arity::Value, Support::Idle),
         ];
         let program = Program {
             name: "sx",

@@ -20,7 +20,7 @@ pub enum State {
 }
 
 impl State {
-    pub fn of(node: &v1::Node) -> Self {
+    pub fn from_node(node: &v1::Node) -> Self {
         let window =
             |maintenance: bool| node.windows.iter().any(|window| window.begun && window.maintenance == maintenance);
         let gpus_free = node.gpus.iter().filter(|gpu| gpu.token == 0).count();
@@ -79,11 +79,11 @@ impl State {
 
 /// All machines, by name.
 pub async fn all(client: &Client) -> Result<Vec<v1::Node>, Error> {
-    const PAGE: u32 = 500;
+    const PAGE_SIZE: u32 = 500;
     let (mut nodes, mut page) = (Vec::new(), String::new());
     loop {
         let reply = client
-            .list_nodes(v1::ListNodesRequest { read: read_mode(false), limit: PAGE, page, names: Vec::new() })
+            .list_nodes(v1::ListNodesRequest { read: read_mode(false), limit: PAGE_SIZE, page, names: Vec::new() })
             .await?;
         nodes.extend(reply.nodes);
         page = reply.next_page;
@@ -135,7 +135,7 @@ mod tests {
             (node("OUT", 0, &[]), "drain"),
             (node("SILENT", 1, &[7, 0]), "down*"),
         ] {
-            assert_eq!(State::of(&node).short(), wanted, "{node:?}");
+            assert_eq!(State::from_node(&node).short(), wanted, "{node:?}");
         }
         assert!(State::Draining.is("drain") && State::Down.is("DOWN") && !State::Idle.is("drain"));
         let some = node("READY", 1, &[7, 0]);

@@ -2,7 +2,7 @@
 
 use proto::{Client, Error, v1};
 
-use super::fault::Fault;
+use super::fault::SlurmError;
 use crate::connect::calls::read_mode;
 
 /// The label of a job that names its partition.
@@ -28,20 +28,20 @@ pub fn has(partition: &v1::Partition, node: &str) -> bool {
 }
 
 /// The partitions that a job names, or the default one.
-pub fn chosen<'a>(all: &'a [v1::Partition], named: &[String]) -> Result<Vec<&'a v1::Partition>, Fault> {
+pub fn chosen<'a>(all: &'a [v1::Partition], named: &[String]) -> Result<Vec<&'a v1::Partition>, SlurmError> {
     if named.is_empty() {
         return Ok(all.iter().find(|partition| partition.is_default).or(all.first()).into_iter().collect());
     }
     let one = |name: &String| {
         let found = all.iter().find(|partition| partition.name == *name);
         let known = || all.iter().map(|partition| partition.name.as_str()).collect::<Vec<_>>().join(", ");
-        found.ok_or_else(|| Fault::new(format!("invalid partition specified: {name}; the cluster has {}", known())))
+        found.ok_or_else(|| SlurmError::new(format!("invalid partition specified: {name}; the cluster has {}", known())))
     };
     named.iter().map(one).collect()
 }
 
 /// A job's own constraint and time limit in ms (0 = none) within these partitions.
-pub fn bounded(chosen: &[&v1::Partition], constraint: &str, limit_ms: u64) -> Result<(String, u64), Fault> {
+pub fn bounded(chosen: &[&v1::Partition], constraint: &str, limit_ms: u64) -> Result<(String, u64), SlurmError> {
     let most = |limit: fn(&v1::Partition) -> u64| chosen.iter().map(|partition| limit(partition)).max().unwrap_or(0);
     let is_bounded = chosen.iter().all(|partition| partition.max_limit_ms > 0);
     let max_ms = if is_bounded { most(|partition| partition.max_limit_ms) } else { 0 };
@@ -51,7 +51,7 @@ pub fn bounded(chosen: &[&v1::Partition], constraint: &str, limit_ms: u64) -> Re
         (limit_ms, _) => limit_ms,
     };
     if max_ms > 0 && limit_ms > max_ms {
-        return Err(Fault::new("Requested time limit is invalid (missing or exceeds some limit)"));
+        return Err(SlurmError::new("Requested time limit is invalid (missing or exceeds some limit)"));
     }
     Ok((within(chosen, constraint), limit_ms))
 }
@@ -87,7 +87,7 @@ pub fn moved(
     job: &v1::JobSpec,
     named: &[String],
     request: &mut v1::UpdateJobRequest,
-) -> Result<(), Fault> {
+) -> Result<(), SlurmError> {
     let label = job.labels.get(LABEL);
     let is_slurms = job.body.as_ref().and_then(|body| body.attached.as_ref()).is_some_and(|attached| attached.slurm);
     let former = label.map(String::as_str).or(is_slurms.then_some(MAIN));
@@ -98,7 +98,7 @@ pub fn moved(
     let own = needs.constraint.clone().or_else(|| own_part(former.as_ref()?, whole));
     let Some(own) = own.or_else(|| (label.is_none() || whole.is_empty()).then(|| whole.to_owned())) else {
         let what = format!("the job's partition has changed since it got the constraint {whole:?}");
-        return Err(Fault::new(format!("{what}: name its own constraint too, or an empty one")));
+        return Err(SlurmError::new(format!("{what}: name its own constraint too, or an empty one")));
     };
     if named.is_empty() {
         needs.constraint = Some(within(&former.unwrap_or_default(), &own));
@@ -130,7 +130,7 @@ mod tests {
         vec![partition("debug", "rack=r1", 0, 600_000), partition("gpu", "gpu|fast", 60_000, 0)]
     }
 
-    fn told(named: &[&str], limit_ms: u64, own: &str) -> Result<(String, u64), String> {
+    fn effective_bounds(named: &[&str], limit_ms: u64, own: &str) -> Result<(String, u64), String> {
         let (all, named) = (site(), named.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>());
         let done = chosen(&all, &named).and_then(|chosen| bounded(&chosen, own, limit_ms));
         done.map_err(|fault| fault.lines("sbatch"))
@@ -150,13 +150,13 @@ mod tests {
     #[test]
     fn a_job_runs_within_its_partitions() {
         let job = |constraint: &str, limit_ms| Ok((constraint.to_owned(), limit_ms));
-        assert_eq!(told(&[], 0, ""), job("gpu|fast", 60_000));
-        assert_eq!(told(&["gpu"], 5, "ssd|rack=r2"), job("gpu&ssd|gpu&rack=r2|fast&ssd|fast&rack=r2", 5));
-        assert_eq!(told(&["debug"], 0, ""), job("rack=r1", 600_000), "the longest one is the default");
-        assert_eq!(told(&["debug", "gpu"], 700_000, ""), job("rack=r1|gpu|fast", 700_000));
-        assert!(told(&["debug"], 700_000, "").is_err_and(|told| told.contains("time limit is invalid")));
+        assert_eq!(effective_bounds(&[], 0, ""), job("gpu|fast", 60_000));
+        assert_eq!(effective_bounds(&["gpu"], 5, "ssd|rack=r2"), job("gpu&ssd|gpu&rack=r2|fast&ssd|fast&rack=r2", 5));
+        assert_eq!(effective_bounds(&["debug"], 0, ""), job("rack=r1", 600_000), "the longest one is the default");
+        assert_eq!(effective_bounds(&["debug", "gpu"], 700_000, ""), job("rack=r1|gpu|fast", 700_000));
+        assert!(effective_bounds(&["debug"], 700_000, "").is_err_and(|told| told.contains("time limit is invalid")));
         assert_eq!(
-            told(&["x"], 0, ""),
+            effective_bounds(&["x"], 0, ""),
             Err("sbatch: error: invalid partition specified: x; the cluster has debug, gpu".to_owned())
         );
     }

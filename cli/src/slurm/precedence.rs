@@ -1,9 +1,9 @@
 //! Which options count if several places say them: the command line goes before the environment, and that before a script.
 
-use super::getopt::{Line, Said};
+use super::getopt::{Line, ParsedOption};
 
 /// Options that say the same in different ways.
-const RIVALS: [&[&str]; 5] = [
+const CONFLICTING_OPTIONS: [&[&str]; 5] = [
     &["mem", "mem-per-cpu", "mem-per-gpu"],
     &["cpus-per-task", "cpus-per-gpu"],
     &["exclusive", "oversubscribe"],
@@ -16,22 +16,22 @@ const GPUS: [&str; 3] = ["gpus", "gpus-per-node", "gpus-per-task"];
 impl Line {
     /// Adds the options of a weaker place, but for those that this line says itself, in whichever way.
     pub fn over(self, weaker: Self) -> Self {
-        let said: Vec<Said> = weaker.said.iter().filter_map(|one| self.leaves(one, &weaker)).collect();
+        let said: Vec<ParsedOption> = weaker.said.iter().filter_map(|one| self.leaves(one, &weaker)).collect();
         let inherited = said.len() + self.inherited;
         Self { inherited, ..self.behind(Self { said, ..weaker }) }
     }
 
     /// What is left of an option of the weaker line.
-    fn leaves(&self, one: &Said, weaker: &Self) -> Option<Said> {
+    fn leaves(&self, one: &ParsedOption, weaker: &Self) -> Option<ParsedOption> {
         let is_rival = |names: &&[&str]| names.contains(&one.name) && names.iter().any(|name| self.has(name));
-        if self.has(one.name) || RIVALS.iter().any(is_rival) {
+        if self.has(one.name) || CONFLICTING_OPTIONS.iter().any(is_rival) {
             return None;
         }
         let has_value = |name: &str| self.value(name).is_some_and(|value| !value.is_empty());
         let stays = match one.name {
             "gres" if self.names_gpus() => {
                 let others: Vec<&str> = one.value.as_deref()?.split(',').filter(|it| !is_gpu(it)).collect();
-                return (!others.is_empty()).then(|| Said { name: one.name, value: Some(others.join(",")) });
+                return (!others.is_empty()).then(|| ParsedOption { name: one.name, value: Some(others.join(",")) });
             }
             // `--gpus-per-task` stays: it gives way to another number, and still tells which GPUs a task sees.
             "gpus" | "gpus-per-node" => !self.names_gpus(),
@@ -77,7 +77,7 @@ mod tests {
     fn line(words: &'static str) -> Line {
         let said = |word: &'static str| {
             let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
-            Said { name, value: value.map(str::to_owned) }
+            ParsedOption { name, value: value.map(str::to_owned) }
         };
         Line { said: words.split_whitespace().map(said).collect(), ..Line::default() }
     }
@@ -86,7 +86,7 @@ mod tests {
     fn each_option_counts_from_its_strongest_place_alone() {
         for option in SHARED {
             let at = |place: &str| Line {
-                said: vec![Said { name: option.long, value: Some(place.to_owned()) }],
+                said: vec![ParsedOption { name: option.long, value: Some(place.to_owned()) }],
                 ..Line::default()
             };
             assert_eq!(at("typed").over(at("set")).over(at("script")).list(option.long), ["typed"], "{}", option.long);

@@ -2,24 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use gpu_agent::agent::environment::OF_RANKS;
+use gpu_agent::agent::environment::RANK_VARIABLES;
 use proto::{Client, v1};
 use trace_simulator::slurm::machines;
 
-use super::fault::Fault;
-use super::found::{self, Sought};
-use super::getopt::{Line, Said};
-use super::listed::Here;
+use super::fault::SlurmError;
+use super::found::{self, SlurmJobQuery};
+use super::getopt::{Line, ParsedOption};
+use super::listed::Support;
 use super::seen::{DEFAULT, NORMAL};
 use super::submit_options::{OWN, SHARED};
-use super::{Fate, Theirs, exclusive, in_their_words, labels, nodes, partitions, times, translated};
-use crate::array::{RANGES, read};
+use super::{Translation, SlurmOption, exclusive, in_their_words, labels, nodes, partitions, times, translated};
+use crate::array::{MAX_RANGES, read};
 use crate::connect::calls::read_mode;
 use crate::connect::shown_user;
 use crate::exit::{Failure, in_one_line};
 use crate::job::submission::{self, within_level};
 use crate::job::{self, directory};
-use crate::lines::{merged, wish};
+use crate::lines::{merged, translated_directive};
 use crate::settings::Start;
 use crate::values::{optional_ms, size_mib};
 use crate::words::spelled;
@@ -44,11 +44,11 @@ struct Tasks {
 }
 
 impl Tasks {
-    fn of(line: &Line) -> Result<Self, Fault> {
+    fn of(line: &Line) -> Result<Self, SlurmError> {
         let count =
             |name: &str| line.value(name).map(|value| value.rsplit(':').next().unwrap_or(value).parse().unwrap_or(1));
         let nodes = line.value("nodes").map(|value| value.split(['-', ',']).next().unwrap_or(value).parse::<u32>());
-        let nodes = nodes.transpose().map_err(|_| Fault::new("Invalid numeric value for --nodes."))?;
+        let nodes = nodes.transpose().map_err(|_| SlurmError::new("Invalid numeric value for --nodes."))?;
         let on_node = line.number("ntasks-per-node")?;
         let in_all = nodes.zip(on_node).map(|(nodes, each): (u32, u32)| nodes.saturating_mul(each));
         Ok(Self {
@@ -72,7 +72,7 @@ impl Tasks {
 }
 
 /// The line with the numbers of tasks, GPUs and machines that follow from other options.
-fn spelled_out(line: &Line) -> Result<Line, Fault> {
+fn spelled_out(line: &Line) -> Result<Line, SlurmError> {
     let gpus = |value: &str| super::gpus(value).1;
     let mut more: Vec<(&'static str, u32)> = Vec::new();
     if let Some(each) = line.number("ntasks-per-gpu")? {
@@ -83,7 +83,7 @@ fn spelled_out(line: &Line) -> Result<Line, Fault> {
             (Some(all), ..) => ("ntasks", each.saturating_mul(all)),
             (_, Some(of_node), _) => ("ntasks-per-node", each.saturating_mul(of_node)),
             (.., Some(tasks)) => ("gpus", tasks.div_ceil(each.max(1))),
-            _ => return Err(Fault::new("--ntasks-per-gpu needs --ntasks, or a number of GPUs")),
+            _ => return Err(SlurmError::new("--ntasks-per-gpu needs --ntasks, or a number of GPUs")),
         });
     }
     let named = line.value("nodelist").and_then(|list| machines(list, 4_096)).map_or(0, |names| names.len() as u32);
@@ -91,12 +91,12 @@ fn spelled_out(line: &Line) -> Result<Line, Fault> {
         more.push(("nodes", named.min(line.number("ntasks")?.unwrap_or(named))));
     }
     // What the line says itself comes later, and counts.
-    let said = more.into_iter().map(|(name, count)| Said { name, value: Some(count.to_string()) }).collect();
+    let said = more.into_iter().map(|(name, count)| ParsedOption { name, value: Some(count.to_string()) }).collect();
     Ok(line.clone().behind(Line { said, ..Line::default() }))
 }
 
 /// The options of Ares for a job. `name`: that of one whose user names none.
-pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Fault> {
+pub async fn options(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, SlurmError> {
     let line = &spelled_out(line)?;
     let tasks = Tasks::of(line)?;
     let is_alone = line.has("exclusive");
@@ -137,26 +137,26 @@ fn taken(words: &mut Vec<String>, option: &str) -> String {
 }
 
 /// `--dependency=singleton`: the job waits for those of its user that have its name, and wait or run now.
-async fn after_namesakes(client: &Client, words: &mut Vec<String>) -> Result<(), Fault> {
+async fn after_namesakes(client: &Client, words: &mut Vec<String>) -> Result<(), SlurmError> {
     /// Of more the newest are named, which wait for the older ones if they are singletons, too.
-    const MOST: usize = 32;
+    const MAX_SINGLETON_PARENTS: usize = 32;
     let after = taken(words, "--after=");
     let (singletons, mut parents): (Vec<String>, Vec<String>) =
         after.split(',').filter(|one| !one.is_empty()).map(str::to_owned).partition(|one| one == "singleton");
     if !singletons.is_empty() {
         let name = words.iter().rev().find_map(|word| word.strip_prefix("--name=")).unwrap_or_default();
         let sought =
-            Sought { users: vec![shown_user(client).await?], names: vec![name.to_owned()], ..Sought::default() };
+            SlurmJobQuery { users: vec![shown_user(client).await?], names: vec![name.to_owned()], ..SlurmJobQuery::default() };
         let ids = found::each(client, &sought, |seen| (seen.spec.name == name).then(|| seen.base_id())).await?;
         let ids: BTreeSet<u64> = ids.into_iter().flatten().collect();
-        parents.extend(ids.iter().rev().take(MOST).map(|id| format!("afterany:{id}")));
+        parents.extend(ids.iter().rev().take(MAX_SINGLETON_PARENTS).map(|id| format!("afterany:{id}")));
     }
     words.extend((!parents.is_empty()).then(|| format!("--after={}", parents.join(","))));
     Ok(())
 }
 
 /// Slurm takes a warning that is due before the job has begun, and submitit asks for one in short jobs. It comes half-way.
-fn warn_in_time(words: &mut Vec<String>) -> Result<(), Fault> {
+fn warn_in_time(words: &mut Vec<String>) -> Result<(), SlurmError> {
     let warning = taken(words, "--signal=");
     if warning.is_empty() {
         return Ok(());
@@ -170,7 +170,7 @@ fn warn_in_time(words: &mut Vec<String>) -> Result<(), Fault> {
 }
 
 /// Bounds the job to its partitions.
-fn within(words: &mut Vec<String>, chosen: &[&v1::Partition]) -> Result<(), Fault> {
+fn within(words: &mut Vec<String>, chosen: &[&v1::Partition]) -> Result<(), SlurmError> {
     let (constraint, limit) = (taken(words, "--constraint="), taken(words, "--time-limit="));
     let limit_ms = optional_ms("--time", &limit)?;
     let (constraint, limit_ms) = partitions::bounded(chosen, &constraint, limit_ms)?;
@@ -182,7 +182,7 @@ fn within(words: &mut Vec<String>, chosen: &[&v1::Partition]) -> Result<(), Faul
 }
 
 /// Describes the job to the cluster.
-pub async fn described(client: &Client, line: &Line, name: &str, program: Program) -> Result<v1::JobSpec, Fault> {
+pub async fn described(client: &Client, line: &Line, name: &str, program: Program) -> Result<v1::JobSpec, SlurmError> {
     let options = options(client, line, name).await?;
     let words = options.iter().chain(&program.words).map(String::as_str).chain(["--"]);
     let read = job::read(words.chain(program.command.iter().map(String::as_str)));
@@ -205,29 +205,29 @@ fn forget_outer(spec: &mut v1::JobSpec, options: &[String]) {
     };
     let is_outer = |name: &str| {
         let is_theirs = ["SLURM_", "SLURMD_"].iter().any(|begin| name.starts_with(begin));
-        (is_theirs || OF_RANKS.contains(&name)) && !is_set(name)
+        (is_theirs || RANK_VARIABLES.contains(&name)) && !is_set(name)
     };
     spec.body.get_or_insert_default().env.retain(|name, _| !is_outer(name));
 }
 
 /// The refusal of a submission.
-pub fn refused(error: proto::Error) -> Fault {
+pub fn refused(error: proto::Error) -> SlurmError {
     in_theirs(submission::refused(error))
 }
 
-fn in_theirs(failure: Failure) -> Fault {
+fn in_theirs(failure: Failure) -> SlurmError {
     Failure { message: in_their_words(&failure.message), advice: in_their_words(&failure.advice), ..failure }.into()
 }
 
-fn said(name: &str, value: &str) -> Theirs {
-    Theirs { name: format!("--{name}"), value: value.to_owned(), at: 0..0 }
+fn said(name: &str, value: &str) -> SlurmOption {
+    SlurmOption { name: format!("--{name}"), value: value.to_owned(), at: 0..0 }
 }
 
 /// The options that have a counterpart.
-fn theirs(line: &Line) -> Vec<Theirs> {
+fn theirs(line: &Line) -> Vec<SlurmOption> {
     let counts = |name: &str| {
         let here = SHARED.iter().find(|option| option.long == name).map(|option| option.here);
-        !OWN.contains(&name) && matches!(here, Some(Here::Yes | Here::But(_))) || name == "array"
+        !OWN.contains(&name) && matches!(here, Some(Support::Yes | Support::But(_))) || name == "array"
     };
     let options = line.said.iter().filter(|one| counts(one.name));
     let options = options.filter(|one| !["help", "quiet"].contains(&one.name));
@@ -237,19 +237,19 @@ fn theirs(line: &Line) -> Vec<Theirs> {
 }
 
 /// The options of Ares for these.
-fn translation(options: Vec<Theirs>) -> Result<Vec<String>, Fault> {
+fn translation(options: Vec<SlurmOption>) -> Result<Vec<String>, SlurmError> {
     let mut wishes = Vec::new();
     for (theirs, fate) in translated(options, &[]) {
         match fate {
-            Fate::Same(words) => wishes.extend(words.into_iter().map(|word| wish(word, &theirs))),
-            Fate::Lacking(near) => return Err(Fault::new(format!("{} can't be had: {near}", theirs.name))),
+            Translation::Same(words) => wishes.extend(words.into_iter().map(|word| translated_directive(word, &theirs))),
+            Translation::Lacking(near) => return Err(SlurmError::new(format!("{} can't be had: {near}", theirs.name))),
         }
     }
     Ok(merged(vec![wishes]).into_iter().flat_map(|wish| wish.words).collect())
 }
 
 /// The options of Ares for those that have no counterpart.
-async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Fault> {
+async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, SlurmError> {
     let mut words = ["--rank-variables=off", "--gpu-ids=index", "--compat=slurm"].map(str::to_owned).to_vec();
     if !line.has("job-name") {
         words.push(format!("--name={name}"));
@@ -275,9 +275,9 @@ async fn own(client: &Client, line: &Line, name: &str) -> Result<Vec<String>, Fa
     Ok(words)
 }
 
-pub fn check_distribution(line: &Line) -> Result<(), Fault> {
+pub fn check_distribution(line: &Line) -> Result<(), SlurmError> {
     match line.value("distribution").filter(|how| !how.starts_with(['*', 'b'])) {
-        Some(how) => Err(Fault::new(format!("--distribution={how} can't be had: tasks are in blocks"))),
+        Some(how) => Err(SlurmError::new(format!("--distribution={how} can't be had: tasks are in blocks"))),
         None => Ok(()),
     }
 }
@@ -296,8 +296,8 @@ fn exported(value: &str) -> Vec<String> {
 }
 
 /// A time as `--begin` of Ares takes it.
-fn point(text: &str) -> Result<String, Fault> {
-    let at = times::read(text, false).ok_or_else(|| Fault::new(format!("Invalid time specification {text}")))?;
+fn point(text: &str) -> Result<String, SlurmError> {
+    let at = times::read(text, false).ok_or_else(|| SlurmError::new(format!("Invalid time specification {text}")))?;
     let now = jiff::Timestamp::now();
     Ok(match text.starts_with("now") {
         // The cluster's clock counts.
@@ -334,7 +334,7 @@ fn variables(line: &Line, tasks: &Tasks, words: &[String]) -> Vec<(String, Strin
         ("SLURM_JOB_QOS", ours("--priority-class=", NORMAL)),
         ("SLURM_OPEN_MODE", given("open-mode").filter(|mode| mode.starts_with('a')).map(|_| "a".to_owned())),
     ];
-    let array = line.value("array").and_then(|text| read(text, RANGES).ok());
+    let array = line.value("array").and_then(|text| read(text, MAX_RANGES).ok());
     let set = set.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?)));
     set.chain(array.iter().flat_map(of_array)).collect()
 }
@@ -355,7 +355,7 @@ mod tests {
     use super::*;
 
     fn line(options: &[(&'static str, &str)]) -> Line {
-        let said = |one: &(&'static str, &str)| Said { name: one.0, value: Some(one.1.to_owned()) };
+        let said = |one: &(&'static str, &str)| ParsedOption { name: one.0, value: Some(one.1.to_owned()) };
         Line { said: options.iter().map(said).collect(), ..Line::default() }
     }
 

@@ -2,12 +2,12 @@
 
 use std::collections::HashMap;
 
-use gpu_agent::agent::attached::filled;
-use gpu_agent::agent::slurm::ranged;
+use gpu_agent::agent::attached::expand_pattern;
+use gpu_agent::agent::slurm::hostlist;
 use proto::json::{self, Ran};
 use proto::v1;
 
-use super::fault::Fault;
+use super::fault::SlurmError;
 use super::getopt::Line;
 use super::states::{State, reason};
 use super::{labels, partitions};
@@ -23,7 +23,7 @@ pub const NULL: &str = "(null)";
 const DEFAULT_MEM_MIB: u64 = 1_024;
 
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct SlurmJob {
     pub job: v1::Job,
     pub spec: v1::JobSpec,
     pub shape: v1::Shape,
@@ -63,13 +63,13 @@ const UNITS: [&str; 5] = ["K", "M", "G", "T", "P"];
 
 impl Unit {
     /// By `--units` and `--noconvert`.
-    pub fn of(line: &Line) -> Result<Self, Fault> {
+    pub fn from_options(line: &Line) -> Result<Self, SlurmError> {
         let Some(named) = line.value("units") else {
             return Ok(if line.has("noconvert") { Self::Kept } else { Self::Fitting });
         };
         let at = UNITS.iter().position(|unit| unit.eq_ignore_ascii_case(named));
         at.map(Self::Named)
-            .ok_or_else(|| Fault::new(format!("Invalid unit type '{named}'. Possible options are 'KMGTP'")))
+            .ok_or_else(|| SlurmError::new(format!("Invalid unit type '{named}'. Possible options are 'KMGTP'")))
     }
 
     /// `64G`, `1500M`, `1.46G`.
@@ -91,7 +91,7 @@ impl Unit {
     }
 }
 
-impl Seen {
+impl SlurmJob {
     /// A job's rows. An array has one for its tasks that wait, one for those that are held, and one for those that never
     /// started; each other task is a job with its own.
     pub fn rows(job: v1::Job, ran: Option<Ran>, now_ms: i64) -> Vec<Self> {
@@ -119,7 +119,7 @@ impl Seen {
     }
 
     pub fn state(&self) -> State {
-        self.was.unwrap_or_else(|| if self.tasks.is_empty() { State::of(&self.job) } else { self.state_of_tasks() })
+        self.was.unwrap_or_else(|| if self.tasks.is_empty() { State::from_job(&self.job) } else { self.state_of_tasks() })
     }
 
     /// As the accounting has it.
@@ -251,7 +251,7 @@ impl Seen {
     }
 
     pub fn node_list(&self) -> String {
-        ranged(self.nodes())
+        hostlist(self.nodes())
     }
 
     /// The machines that the job has or had, else those that it asks for.
@@ -401,7 +401,7 @@ impl Seen {
                 _ => return None,
             })
         };
-        filled(pattern, value).unwrap_or_default()
+        expand_pattern(pattern, value).unwrap_or_default()
     }
 
     /// `afterok:12,afterany:13`.
@@ -451,9 +451,9 @@ mod tests {
         v1::Job { id: 17, state: "RUNNING".into(), spec: Some(spec), array: Some(progress), ..Default::default() }
     }
 
-    fn told(job: v1::Job) -> Vec<String> {
-        let row = |seen: Seen| format!("{} {}", seen.id(), seen.recorded().name());
-        Seen::rows(job, None, 0).into_iter().map(row).collect()
+    fn rendered_rows(job: v1::Job) -> Vec<String> {
+        let row = |seen: SlurmJob| format!("{} {}", seen.id(), seen.recorded().name());
+        SlurmJob::rows(job, None, 0).into_iter().map(row).collect()
     }
 
     #[test]
@@ -461,13 +461,13 @@ mod tests {
         let progress = v1::ArrayProgress { tasks: 20, left: 12, open: 1, next_index: 8, ..Default::default() };
         let cancelled_indexes = array::parse("2-3").unwrap_or_default().ranges;
         let job = v1::Job { cancelled_indexes, ..array_job(progress) };
-        assert_eq!(told(job), ["17_[8-9,20-29%3] PENDING", "17_[2-3] CANCELLED"]);
+        assert_eq!(rendered_rows(job), ["17_[8-9,20-29%3] PENDING", "17_[2-3] CANCELLED"]);
         let cut = v1::ArrayProgress { tasks: 20, never_started: 11, ..Default::default() };
-        assert_eq!(told(array_job(cut)), ["17_[9,20-29] CANCELLED"]);
+        assert_eq!(rendered_rows(array_job(cut)), ["17_[9,20-29] CANCELLED"]);
         let all = v1::ArrayProgress { tasks: 20, succeeded: 20, ..Default::default() };
-        assert_eq!(told(array_job(all)), [""; 0], "each task has its own row");
+        assert_eq!(rendered_rows(array_job(all)), [""; 0], "each task has its own row");
         let task = v1::Job { id: 23, array_job_id: 17, array_index: 5, state: "RUNNING".into(), ..Default::default() };
-        assert_eq!(told(task), ["17_5 RUNNING"]);
+        assert_eq!(rendered_rows(task), ["17_5 RUNNING"]);
     }
 
     #[test]
@@ -476,7 +476,7 @@ mod tests {
             v1::Shape { nodes: 2, gpus_per_rank: 4, ranks_per_node: 1, cores_per_rank: 8, ..Default::default() };
         let spec = v1::JobSpec { limit_ms: 3_600_000, shape: Some(shape), ..Default::default() };
         let waits = v1::Job { id: 5, state: "PENDING".into(), spec: Some(spec), ..Default::default() };
-        let row = |job: &v1::Job, ran| Seen::rows(job.clone(), ran, 0).remove(0);
+        let row = |job: &v1::Job, ran| SlurmJob::rows(job.clone(), ran, 0).remove(0);
         let asked = row(&waits, None);
         assert_eq!((asked.tres().as_str(), asked.node_list().as_str()), ("cpu=16,node=2,billing=16,gres/gpu=8", ""));
         assert_eq!((asked.gres_of_node().as_str(), asked.ends_ms()), ("gres/gpu:4", 0));
@@ -506,8 +506,8 @@ mod tests {
         let attempts = vec![attempt("LOST", 1_000, 3_000), attempt("PREEMPTED", 5_000, 9_000)];
         let job =
             v1::Job { state: "RUNNING".into(), token: 7, started_clock_ms: 10_000, attempts, ..Default::default() };
-        let mut runs = Seen::rows(job, Some(Ran { started_unix_ms: 110_000, run_ms: 60_000 }), 0).remove(0);
-        let told = |seen: &Seen| (seen.recorded().name(), seen.started_ms(), seen.run_s(), seen.ended_ms());
+        let mut runs = SlurmJob::rows(job, Some(Ran { started_unix_ms: 110_000, run_ms: 60_000 }), 0).remove(0);
+        let told = |seen: &SlurmJob| (seen.recorded().name(), seen.started_ms(), seen.run_s(), seen.ended_ms());
         let earlier: Vec<_> = runs.earlier().iter().map(told).collect();
         assert_eq!(earlier, [("NODE_FAIL", 101_000, 2, 103_000), ("REQUEUED", 105_000, 4, 109_000)]);
         runs.truncate(120_000, 150_000);
@@ -526,7 +526,7 @@ mod tests {
         let attached = v1::Attached { stdout: "/o/%x-%A_%a".into(), ..Default::default() };
         let job = v1::Job { id: 19, array_job_id: 17, array_index: 1, ..Default::default() };
         let spec = v1::JobSpec { name: "a".into(), ..Default::default() };
-        let seen = Seen { job, spec, attached, ..Seen::default() };
+        let seen = SlurmJob { job, spec, attached, ..SlurmJob::default() };
         assert_eq!((seen.output(false).as_str(), seen.output(true).as_str()), ("/o/a-17_1", "/o/a-17_1"));
     }
 }

@@ -2,7 +2,7 @@
 
 use proto::v1;
 
-use super::fault::Fault;
+use super::fault::SlurmError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum State {
@@ -73,10 +73,10 @@ const REASONS: [(&str, &str); 16] = [
     ("ACCOUNT", "BadConstraints"),
 ];
 /// Those of jobs that no machine could run.
-const HOPELESS: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CONSTRAINT", "NO_CONTAINERS"];
+const INFEASIBLE: [&str; 5] = ["NO_NODES", "NO_SUCH_GPU_TYPE", "NEVER", "CONSTRAINT", "NO_CONTAINERS"];
 
 impl State {
-    pub fn of(job: &v1::Job) -> Self {
+    pub fn from_job(job: &v1::Job) -> Self {
         let cause = job.result.as_ref().map_or("", |result| result.cause.as_str());
         let was_lost = || job.attempts.last().is_some_and(|last| last.verdict == "LOST");
         match job.state.as_str() {
@@ -97,7 +97,7 @@ impl State {
     /// As the accounting has it, which knows no state between: clients wait for one that is final. A job that goes back to
     /// the queue has never failed there, and one that is cancelled is so at once, while its processes have their grace.
     pub fn recorded(job: &v1::Job) -> Self {
-        match Self::of(job) {
+        match Self::from_job(job) {
             Self::Completing if ["PREEMPTED", "LOST"].contains(&job.ending.as_str()) => Self::Pending,
             Self::Completing if job.ending == "CANCELLED" => Self::Cancelled,
             Self::Configuring | Self::Completing => Self::Running,
@@ -124,7 +124,7 @@ impl State {
 }
 
 /// The states of a list such as `PD,running`; `None` for `all`.
-pub fn read(names: &[String]) -> Result<Option<Vec<State>>, Fault> {
+pub fn read(names: &[String]) -> Result<Option<Vec<State>>, SlurmError> {
     let mut states = Vec::new();
     for name in names {
         let is_it = |full: &str, short: &str| [full, short].iter().any(|other| other.eq_ignore_ascii_case(name));
@@ -135,7 +135,7 @@ pub fn read(names: &[String]) -> Result<Option<Vec<State>>, Fault> {
             None => {
                 let known = STATES.iter().map(|(_, full, _)| *full).chain(OTHERS.iter().map(|(full, _)| *full));
                 let known = known.collect::<Vec<_>>().join(",");
-                return Err(Fault::new(format!(
+                return Err(SlurmError::new(format!(
                     "Invalid job state specified: {name}\nValid job states include: {known}"
                 )));
             }
@@ -149,7 +149,7 @@ pub fn reason(state: State, code: &str) -> &'static str {
     match state {
         State::Pending => match code {
             "" => "None",
-            code if HOPELESS.contains(&code) => "BadConstraints",
+            code if INFEASIBLE.contains(&code) => "BadConstraints",
             code => REASONS.iter().find(|(ours, _)| *ours == code).map_or("Resources", |(_, theirs)| theirs),
         },
         State::Failed => "NonZeroExitCode",
@@ -194,7 +194,7 @@ mod tests {
             (ended("FAILED", "OUT_OF_MEMORY", "FAILED"), "OUT_OF_MEMORY", "OUT_OF_MEMORY"),
             (ended("TIMED_OUT", "", "TIMED_OUT"), "TIMEOUT", "TIMEOUT"),
         ] {
-            assert_eq!((State::of(&job).name(), State::recorded(&job).name()), (live, recorded), "{job:?}");
+            assert_eq!((State::from_job(&job).name(), State::recorded(&job).name()), (live, recorded), "{job:?}");
         }
     }
 
@@ -211,7 +211,7 @@ mod tests {
         let told = ["GPUS_BUSY", "HELD", "NEVER", ""].map(|code| reason(State::Pending, code));
         assert_eq!(told, ["Resources", "JobHeldUser", "BadConstraints", "None"]);
         let known = |code: &str| scheduling::reason::CODES.iter().any(|(ours, ..)| *ours == code);
-        let ours = REASONS.iter().map(|(code, _)| *code).chain(HOPELESS);
+        let ours = REASONS.iter().map(|(code, _)| *code).chain(INFEASIBLE);
         assert_eq!(ours.filter(|code| !known(code)).collect::<Vec<_>>(), [""; 0]);
     }
 }

@@ -3,12 +3,12 @@
 use std::io;
 use std::process::{Command, Stdio};
 
-use super::fault::Fault;
+use super::fault::SlurmError;
 use crate::words::{signal_name, signal_number};
 
 /// Which processes of a job get a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Whom {
+pub enum SignalTarget {
     /// What srun started.
     Steps,
     /// The same of one step.
@@ -68,23 +68,23 @@ exit 0
 "#;
 
 /// `ares exec` beside this process of a job; the command's own words follow behind `--`.
-pub fn beside(job_id: u64, rank: u32) -> io::Result<Command> {
+pub fn exec_command(job_id: u64, rank: u32) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args(["exec", &job_id.to_string(), "--rank", &rank.to_string()]);
     Ok(command)
 }
 
 /// The command that sends a signal to processes of a job, on the machine of this rank, and prints a line for each.
-pub fn sender(job_id: u64, rank: u32, signal: u32, whom: Whom) -> io::Result<Command> {
+pub fn sender(job_id: u64, rank: u32, signal: u32, whom: SignalTarget) -> io::Result<Command> {
     let whom = match whom {
-        Whom::Steps => "steps".to_owned(),
-        Whom::Step(number) => number.to_string(),
-        Whom::Batch => "batch".to_owned(),
-        Whom::Catching => "catching".to_owned(),
-        Whom::All => "all".to_owned(),
+        SignalTarget::Steps => "steps".to_owned(),
+        SignalTarget::Step(number) => number.to_string(),
+        SignalTarget::Batch => "batch".to_owned(),
+        SignalTarget::Catching => "catching".to_owned(),
+        SignalTarget::All => "all".to_owned(),
     };
     let name = signal_name(signal).unwrap_or_default();
-    let mut command = beside(job_id, rank)?;
+    let mut command = exec_command(job_id, rank)?;
     command.args(["--", "sh", "-c", SEND, "sh", name, &whom, &signal.to_string()]).stdin(Stdio::null());
     Ok(command)
 }
@@ -99,11 +99,11 @@ pub fn reached(sender: &mut Command) -> Result<usize, String> {
 }
 
 /// Both, for the programs of Slurm's names.
-pub fn send(job_id: u64, rank: u32, signal: &str, whom: Whom) -> Result<usize, Fault> {
+pub fn send(job_id: u64, rank: u32, signal: &str, whom: SignalTarget) -> Result<usize, SlurmError> {
     let number = signal_number(signal).filter(|number| signal_name(*number).is_some());
-    let number = number.ok_or_else(|| Fault::new(format!("Unknown job signal: {signal}")))?;
+    let number = number.ok_or_else(|| SlurmError::new(format!("Unknown job signal: {signal}")))?;
     reached(&mut sender(job_id, rank, number, whom)?)
-        .map_err(|why| Fault::new(format!("Kill job error on job id {job_id}: {why}")))
+        .map_err(|why| SlurmError::new(format!("Kill job error on job id {job_id}: {why}")))
 }
 
 #[cfg(test)]

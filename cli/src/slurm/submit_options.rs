@@ -1,7 +1,7 @@
 //! The options with which sbatch, salloc and srun describe a job. `request` translates them.
 
-use super::listed::Here::{But, Idle, No, Yes};
-use super::listed::Takes::{Nothing, Perhaps, Value};
+use super::listed::Support::{But, Idle, No, Yes};
+use super::listed::Arity::{Nothing, Perhaps, Value};
 use super::listed::{Opt, opt};
 
 const NO_BUFFERS: &str = "there are no burst buffers";
@@ -153,17 +153,17 @@ pub const OWN: [&str; 21] = [
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::slurm::{Fate, Theirs, translated};
+    use crate::slurm::{Translation, SlurmOption, translated};
 
     /// What is accepted here, and what scripts may say to `ares submit`, must be the same.
     #[test]
     fn each_option_has_a_counterpart_or_changes_nothing() {
         for option in SHARED.iter().filter(|option| !OWN.contains(&option.long)) {
-            let theirs = Theirs { name: format!("--{}", option.long), value: "1".to_owned(), at: 0..0 };
+            let theirs = SlurmOption { name: format!("--{}", option.long), value: "1".to_owned(), at: 0..0 };
             let fate = translated(vec![theirs], &[]).pop().map(|(_, fate)| fate);
             let is_known = match option.here {
-                Yes | But(_) => matches!(fate, None | Some(Fate::Same(_))),
-                Idle | No(_) => !matches!(fate, Some(Fate::Same(ours)) if !ours.is_empty()),
+                Yes | But(_) => matches!(fate, None | Some(Translation::Same(_))),
+                Idle | No(_) => !matches!(fate, Some(Translation::Same(ours)) if !ours.is_empty()),
             };
             assert!(is_known || option.long == "help", "{}", option.long);
         }

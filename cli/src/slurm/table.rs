@@ -1,6 +1,6 @@
 //! Tables of sacct, sacctmgr and sshare: `JobID,State%20`, aligned or with a delimiter.
 
-use super::fault::Fault;
+use super::fault::SlurmError;
 use super::getopt::Line;
 use crate::output::visible;
 
@@ -35,7 +35,7 @@ pub struct Table<T: 'static> {
 
 impl<T: 'static> Table<T> {
     /// The options `--parsable`, `--parsable2`, `--delimiter` and `--noheader` of the line count.
-    pub fn new(format: &str, known: &'static [Column<T>], line: &Line) -> Result<Self, Fault> {
+    pub fn new(format: &str, known: &'static [Column<T>], line: &Line) -> Result<Self, SlurmError> {
         let one = |named: &str| {
             let (name, width) = match named.split_once('%') {
                 Some((name, width)) => (name, width.parse::<i32>().ok()),
@@ -46,8 +46,8 @@ impl<T: 'static> Table<T> {
                 column.name.get(..name.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(name))
             };
             let found = known.iter().find(is_it);
-            let column = found.ok_or_else(|| Fault::new(format!("Invalid field requested: \"{name}\"")))?;
-            Ok::<_, Fault>((column, width.filter(|width| *width != 0).unwrap_or(column.width)))
+            let column = found.ok_or_else(|| SlurmError::new(format!("Invalid field requested: \"{name}\"")))?;
+            Ok::<_, SlurmError>((column, width.filter(|width| *width != 0).unwrap_or(column.width)))
         };
         let named = format.split(',').map(str::trim).filter(|name| !name.is_empty());
         let delimiter = || line.value("delimiter").unwrap_or("|").to_owned();
@@ -97,7 +97,7 @@ fn cell(value: &str, width: i32) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::slurm::getopt::Said;
+    use crate::slurm::getopt::ParsedOption;
 
     static COLUMNS: [Column<&str>; 3] = [
         column("JobID", -6, |_| "1002".to_owned()),
@@ -105,8 +105,8 @@ mod tests {
         column("State", 6, |state| (*state).to_owned()),
     ];
 
-    fn told(format: &str, options: &[(&'static str, &str)]) -> Vec<String> {
-        let said = |one: &(&'static str, &str)| Said { name: one.0, value: Some(one.1.to_owned()) };
+    fn rendered_lines(format: &str, options: &[(&'static str, &str)]) -> Vec<String> {
+        let said = |one: &(&'static str, &str)| ParsedOption { name: one.0, value: Some(one.1.to_owned()) };
         let line = Line { said: options.iter().map(said).collect(), ..Line::default() };
         let table = Table::new(format, &COLUMNS, &line);
         table.map_or_else(|fault| vec![fault.lines("sacct")], |table| table.lines(&["CANCELLED"]))
@@ -114,15 +114,15 @@ mod tests {
 
     #[test]
     fn columns_are_cut_unless_a_width_is_given() {
-        assert_eq!(told("jobid,State", &[]), ["JobID   State ", "------ ------ ", "1002   CANCE+ "]);
-        assert_eq!(told("jobid,state%12", &[("noheader", "")]), ["1002      CANCELLED "]);
-        assert_eq!(told("job%-8,Nodes", &[]), ["sacct: error: Invalid field requested: \"Nodes\""]);
+        assert_eq!(rendered_lines("jobid,State", &[]), ["JobID   State ", "------ ------ ", "1002   CANCE+ "]);
+        assert_eq!(rendered_lines("jobid,state%12", &[("noheader", "")]), ["1002      CANCELLED "]);
+        assert_eq!(rendered_lines("job%-8,Nodes", &[]), ["sacct: error: Invalid field requested: \"Nodes\""]);
     }
 
     #[test]
     fn programs_read_rows_with_a_delimiter() {
-        assert_eq!(told("JobID,State", &[("parsable2", "")]), ["JobID|State", "1002|CANCELLED"]);
+        assert_eq!(rendered_lines("JobID,State", &[("parsable2", "")]), ["JobID|State", "1002|CANCELLED"]);
         let own = [("parsable", ""), ("noheader", ""), ("delimiter", "^|^")];
-        assert_eq!(told("JobID,State", &own), ["1002^|^CANCELLED^|^"]);
+        assert_eq!(rendered_lines("JobID,State", &own), ["1002^|^CANCELLED^|^"]);
     }
 }

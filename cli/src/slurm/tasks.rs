@@ -10,18 +10,18 @@ use std::sync::mpsc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use gpu_agent::agent::attached::filled;
-use gpu_agent::agent::slurm::{ranged, repeated};
-use gpu_agent::discovery::amd::SELECTED;
+use gpu_agent::agent::attached::expand_pattern;
+use gpu_agent::agent::slurm::{hostlist, compress_counts};
+use gpu_agent::discovery::amd::VISIBLE_DEVICES;
 use gpu_agent::huge_pages;
-use gpu_agent::shim::steps::keeper::{PREFERRED, selecting};
+use gpu_agent::shim::steps::keeper::{PREFERRED, gpu_variables};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::Pid;
 use rustix::process::set_parent_process_death_signal;
 
-use super::fault::Fault;
-use super::layout::{Gpus, Part};
-use super::step::{STANDS_IN, Whom, beside, send};
+use super::fault::SlurmError;
+use super::layout::{Gpus, NodeTasks};
+use super::step::{STANDS_IN, SignalTarget, exec_command, send};
 
 /// Variables of one machine or process, which must not follow a task to another one.
 const OF_MACHINE: [&str; 13] = [
@@ -40,7 +40,7 @@ const OF_MACHINE: [&str; 13] = [
     "_",
 ];
 /// From SIGTERM to SIGKILL for tasks that are ended since another one failed.
-const GRACE: Duration = Duration::from_secs(30);
+const KILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Where the tasks' output goes, or their input comes from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub struct Step {
     pub env: BTreeMap<String, String>,
     pub dir: PathBuf,
     pub gpus: Gpus,
-    pub parts: Vec<Part>,
+    pub parts: Vec<NodeTasks>,
     pub stdin: Sink,
     pub stdout: Sink,
     /// `None`: as stdout.
@@ -91,14 +91,14 @@ pub struct Step {
 
 /// One task's place in the step.
 struct Task<'a> {
-    part: &'a Part,
+    part: &'a NodeTasks,
     node: usize,
     rank: u32,
     local: u32,
 }
 
 /// How a task ended.
-struct Over {
+struct TaskExit {
     rank: u32,
     status: io::Result<ExitStatus>,
 }
@@ -119,7 +119,7 @@ impl Step {
     pub fn pass_signals_on(&self) -> io::Result<()> {
         let signals = Signal::SIGUSR1 | Signal::SIGUSR2;
         signals.thread_block()?;
-        let (job_id, whom) = (self.job_id, Whom::Step(self.number));
+        let (job_id, whom) = (self.job_id, SignalTarget::Step(self.number));
         let ranks: Vec<u32> = self.parts.iter().map(|part| part.place.rank).collect();
         thread::spawn(move || {
             while let Ok(signal) = signals.wait() {
@@ -131,7 +131,7 @@ impl Step {
     }
 
     /// Runs the tasks, and returns the highest exit code.
-    pub fn run(&self) -> Result<u8, Fault> {
+    pub fn run(&self) -> Result<u8, SlurmError> {
         let tasks = self.tasks();
         let (ended, endings) = mpsc::channel();
         let mut running: BTreeMap<u32, Pid> = BTreeMap::new();
@@ -139,7 +139,7 @@ impl Step {
         for task in &tasks {
             let (mut child, readers) = self.start(task, &tasks).map_err(|fault| {
                 signal_all(&running, Signal::SIGTERM);
-                fault.behind(&format!("task {}: {}", task.rank, self.command[0]))
+                fault.with_context(&format!("task {}: {}", task.rank, self.command[0]))
             })?;
             inputs.extend(child.stdin.take());
             running.insert(task.rank, Pid::from_raw(child.id() as i32));
@@ -148,7 +148,7 @@ impl Step {
                 let status = child.wait();
                 // Its last lines come before the news of its end.
                 readers.into_iter().for_each(|reader| drop(reader.join()));
-                ended.send(Over { rank, status })
+                ended.send(TaskExit { rank, status })
             });
         }
         drop(ended);
@@ -158,17 +158,17 @@ impl Step {
         Ok(self.wait(&tasks, &endings, running))
     }
 
-    fn wait(&self, tasks: &[Task<'_>], endings: &mpsc::Receiver<Over>, mut running: BTreeMap<u32, Pid>) -> u8 {
+    fn wait(&self, tasks: &[Task<'_>], endings: &mpsc::Receiver<TaskExit>, mut running: BTreeMap<u32, Pid>) -> u8 {
         /// The longest wait of one call.
-        const LONG: Duration = Duration::from_secs(3_600);
+        const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
         let (mut highest, mut signal) = (0, Signal::SIGTERM);
         let mut deadline = self.limit.map(|limit| Instant::now() + limit);
         while !running.is_empty() {
-            let left = deadline.map_or(LONG, |at| at.saturating_duration_since(Instant::now()));
-            match endings.recv_timeout(left.min(LONG)) {
-                Ok(Over { rank, status }) => {
+            let left = deadline.map_or(WAIT_TIMEOUT, |at| at.saturating_duration_since(Instant::now()));
+            match endings.recv_timeout(left.min(WAIT_TIMEOUT)) {
+                Ok(TaskExit { rank, status }) => {
                     running.remove(&rank);
-                    let code = self.told(tasks, rank, status);
+                    let code = self.report_failure(tasks, rank, status);
                     highest = highest.max(code);
                     let patience = if code != 0 && self.ends_together { Some(Duration::ZERO) } else { self.patience };
                     let at = patience.map(|patience| Instant::now() + patience);
@@ -179,7 +179,7 @@ impl Step {
                         eprintln!("srun: Terminating StepId={}.{}", self.job_id, self.number);
                     }
                     signal_all(&running, signal);
-                    (signal, deadline) = (Signal::SIGKILL, Some(Instant::now() + GRACE));
+                    (signal, deadline) = (Signal::SIGKILL, Some(Instant::now() + KILL_GRACE_PERIOD));
                 }
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => break,
@@ -189,7 +189,7 @@ impl Step {
     }
 
     /// Tells a failure, and returns the exit code.
-    fn told(&self, tasks: &[Task<'_>], rank: u32, status: io::Result<ExitStatus>) -> u8 {
+    fn report_failure(&self, tasks: &[Task<'_>], rank: u32, status: io::Result<ExitStatus>) -> u8 {
         let node = tasks.iter().find(|task| task.rank == rank).map_or("", |task| task.part.place.name.as_str());
         let (code, what) = match status {
             Ok(status) if status.success() => return 0,
@@ -210,7 +210,7 @@ impl Step {
         of_part.zip(0..).map(|((node, part, local), rank)| Task { part, node, rank, local }).collect()
     }
 
-    fn start(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Running, Fault> {
+    fn start(&self, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Running, SlurmError> {
         let mut command = match task.part.place.is_here {
             true => self.here(task),
             false => self.there(task)?,
@@ -255,7 +255,7 @@ impl Step {
     }
 
     fn there(&self, task: &Task<'_>) -> io::Result<Command> {
-        let mut command = beside(self.job_id, task.part.place.rank)?;
+        let mut command = exec_command(self.job_id, task.part.place.rank)?;
         let gpus = self.gpus_of(task);
         let places = task.part.place.gpus.iter().enumerate().filter(|(_, gpu)| gpus.contains(gpu));
         let places: Vec<String> = places.map(|(place, _)| place.to_string()).collect();
@@ -283,7 +283,7 @@ impl Step {
     /// The variables by which a task on this machine sees its GPUs alone.
     fn visible(&self, task: &Task<'_>) -> Vec<(String, String)> {
         let own = self.gpus_of(task);
-        if own.is_empty() { Vec::new() } else { selecting(&own, self.env.contains_key(SELECTED)) }
+        if own.is_empty() { Vec::new() } else { gpu_variables(&own, self.env.contains_key(VISIBLE_DEVICES)) }
     }
 
     /// The variables of the first task.
@@ -294,7 +294,7 @@ impl Step {
     fn variables(&self, task: &Task<'_>) -> Vec<(String, String)> {
         let counts: Vec<u32> = self.parts.iter().map(|part| part.tasks).collect();
         let all: u32 = counts.iter().sum();
-        let nodes = ranged(self.parts.iter().map(|part| part.place.name.as_str()));
+        let nodes = hostlist(self.parts.iter().map(|part| part.place.name.as_str()));
         let number = self.number.to_string();
         let first = task.rank - task.local;
         let beside: Vec<String> = (first..first + task.part.tasks).map(|rank| rank.to_string()).collect();
@@ -311,19 +311,19 @@ impl Step {
             ("SLURM_NTASKS", all.to_string()),
             ("SLURM_NPROCS", all.to_string()),
             ("SLURM_NNODES", self.parts.len().to_string()),
-            ("SLURM_TASKS_PER_NODE", repeated(&counts)),
+            ("SLURM_TASKS_PER_NODE", compress_counts(&counts)),
             ("SLURM_CPUS_ON_NODE", task.part.place.cores.to_string()),
             ("SLURM_STEP_NODELIST", nodes),
             ("SLURM_STEP_NUM_NODES", self.parts.len().to_string()),
             ("SLURM_STEP_NUM_TASKS", all.to_string()),
-            ("SLURM_STEP_TASKS_PER_NODE", repeated(&counts)),
+            ("SLURM_STEP_TASKS_PER_NODE", compress_counts(&counts)),
         ];
         let launcher = self.env.get("MASTER_ADDR").map(|address| ("SLURM_LAUNCH_NODE_IPADDR", address.clone()));
         values.into_iter().chain(launcher).map(|(name, value)| (name.to_owned(), value)).collect()
     }
 
     /// What is typed or piped here goes to one task, or to all.
-    fn input(&self, task: &Task<'_>) -> Result<Stdio, Fault> {
+    fn input(&self, task: &Task<'_>) -> Result<Stdio, SlurmError> {
         Ok(match &self.stdin {
             Sink::Own => Stdio::piped(),
             Sink::OfTask(rank) if *rank == task.rank => Stdio::inherit(),
@@ -332,7 +332,7 @@ impl Step {
         })
     }
 
-    fn sink(&self, sink: &Sink, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Stdio, Fault> {
+    fn sink(&self, sink: &Sink, task: &Task<'_>, tasks: &[Task<'_>]) -> Result<Stdio, SlurmError> {
         Ok(match sink {
             Sink::Own => Stdio::inherit(),
             Sink::OfTask(rank) if *rank == task.rank => Stdio::inherit(),
@@ -342,7 +342,7 @@ impl Step {
     }
 
     /// The file of a task. Unless it `appends`, the first task of those that share a file replaces it.
-    fn file(&self, pattern: &str, task: &Task<'_>, tasks: &[Task<'_>], appends: bool) -> Result<File, Fault> {
+    fn file(&self, pattern: &str, task: &Task<'_>, tasks: &[Task<'_>], appends: bool) -> Result<File, SlurmError> {
         let name = self.name(pattern, task)?;
         let path = self.dir.join(&name);
         path.parent().map_or(Ok(()), create_dir_all)?;
@@ -354,7 +354,7 @@ impl Step {
         Ok(OpenOptions::new().create(true).append(true).open(&path)?)
     }
 
-    fn name(&self, pattern: &str, task: &Task<'_>) -> Result<String, Fault> {
+    fn name(&self, pattern: &str, task: &Task<'_>) -> Result<String, SlurmError> {
         let variable = |name: &str| self.env.get(name).cloned().unwrap_or_default();
         let value = |letter| {
             Some(match letter {
@@ -372,7 +372,7 @@ impl Step {
                 _ => return None,
             })
         };
-        filled(pattern, value).map_err(|what| Fault::new(format!("{what} in {pattern} stands for nothing")))
+        expand_pattern(pattern, value).map_err(|what| SlurmError::new(format!("{what} in {pattern} stands for nothing")))
     }
 }
 
@@ -426,12 +426,12 @@ fn labelled(begun: &mut Vec<u8>, label: &str, all: bool) -> Vec<u8> {
 mod tests {
     use super::*;
     use crate::slurm::claims::Claims;
-    use crate::slurm::layout::{Place, Wanted};
+    use crate::slurm::layout::{AllocatedNode, LayoutRequest};
 
     /// A step of two tasks on this machine.
     fn step(dir: &std::path::Path, script: &str) -> Step {
-        let place = Place { name: "n1".into(), cores: 4, is_here: true, ..Place::default() };
-        let wanted = Wanted { tasks: Some(2), overlaps: true, ..Wanted::default() };
+        let place = AllocatedNode { name: "n1".into(), cores: 4, is_here: true, ..AllocatedNode::default() };
+        let wanted = LayoutRequest { tasks: Some(2), overlaps: true, ..LayoutRequest::default() };
         let claims = Claims::alone().expect("a directory");
         let parts = wanted.place(&[place], &claims).expect("its files").expect("room");
         let env = [("PATH", "/usr/bin:/bin"), ("CUDA_VISIBLE_DEVICES", "GPU-a,GPU-b")];

@@ -13,7 +13,7 @@ pub struct Tres {
 
 impl Tres {
     /// `cpu=00:01:05,gres/gpumem=30000M,gres/gpuutil=40,mem=2G`.
-    pub fn told(&self, unit: Unit) -> String {
+    pub fn render(&self, unit: Unit) -> String {
         let size = |name: &str, mib: u64| (mib > 0).then(|| format!("{name}={}", unit.size(mib)));
         let cpu = self.cpu_ms.map(|ms| format!("cpu={}", full_span((ms / 1_000) as i64)));
         let busy = self.gpu_busy_pct.map(|busy| format!("gres/gpuutil={busy}"));

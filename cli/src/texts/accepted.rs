@@ -13,16 +13,16 @@ pub fn retried(spec: &v1::JobSpec) -> Option<String> {
 }
 
 /// The warning for a job that was accepted, and that no machine of the cluster can run. `stop`: what ends its wait.
-pub fn hopeless(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: &str) -> Option<String> {
+pub fn infeasible_warning(reply: &v1::SubmitJobReply, spec: &v1::JobSpec, stop: &str) -> Option<String> {
     /// As long as many would wait for a machine to come back.
-    const PATIENCE_MS: u64 = 600_000;
+    const SUGGESTED_DEADLINE_MS: u64 = 600_000;
     let (id, why) = (reply.job_id, plain(&reply.hopeless));
     // A deadline is that of the job's end if it has a time limit.
     let deadline = match spec.deadline_unix_ms {
         0 => format!(
             "; with --deadline now+{} a job ends by itself if it can't start within {}",
-            spelled(PATIENCE_MS.saturating_add(spec.limit_ms)),
-            spelled(PATIENCE_MS)
+            spelled(SUGGESTED_DEADLINE_MS.saturating_add(spec.limit_ms)),
+            spelled(SUGGESTED_DEADLINE_MS)
         ),
         _ => String::new(),
     };
@@ -106,9 +106,9 @@ mod tests {
             (3_600_000, 0, "with --deadline now+1h10m a job ends by itself if it can't start within 10m."),
             (0, 1, "ares why 17 says more. Ctrl-C ends the wait."),
         ] {
-            let told = hopeless(&reply, &spec(limit_ms, deadline), "Ctrl-C").unwrap_or_default();
+            let told = infeasible_warning(&reply, &spec(limit_ms, deadline), "Ctrl-C").unwrap_or_default();
             assert!(told.ends_with(wanted), "{told}");
         }
-        assert_eq!(hopeless(&v1::SubmitJobReply::default(), &spec(0, 0), "Ctrl-C"), None);
+        assert_eq!(infeasible_warning(&v1::SubmitJobReply::default(), &spec(0, 0), "Ctrl-C"), None);
     }
 }

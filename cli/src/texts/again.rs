@@ -7,54 +7,54 @@ use proto::{Client, v1};
 
 use super::attempts::could_not_start;
 use super::memory;
-use crate::array::{RANGES, all_indexes, indexes, join, without};
+use crate::array::{MAX_RANGES, all_indexes, indexes, join, without};
 use crate::connect::calls::{read_mode, tasks_that_ended};
-use crate::selectors::{JobRef, PAGE, each_page};
+use crate::selectors::{JobRef, PAGE_SIZE, each_page};
 use crate::values::spelled_mib;
 
 /// How tasks ended that did not succeed. Users cancel what they don't want, so those tasks have a command of their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum FailureKind {
     Failed,
     /// FAILED, since it needed more memory than it asked for.
     Short,
     Cancelled,
 }
 
-impl Ended {
+impl FailureKind {
     /// Begins the line in `ares show`.
     pub fn head(self) -> &'static str {
         match self {
-            Ended::Failed => "Run again",
-            Ended::Short => "More --mem",
-            Ended::Cancelled => "Cancelled",
+            FailureKind::Failed => "Run again",
+            FailureKind::Short => "More --mem",
+            FailureKind::Cancelled => "Cancelled",
         }
     }
 
     pub fn which(self) -> &'static str {
         match self {
-            Ended::Failed => "Those that did not succeed",
-            Ended::Short => "Those that ran out of memory",
-            Ended::Cancelled => "Those that were cancelled",
+            FailureKind::Failed => "Those that did not succeed",
+            FailureKind::Short => "Those that ran out of memory",
+            FailureKind::Cancelled => "Those that were cancelled",
         }
     }
 
     /// As the cluster names them.
     pub fn outcomes(self) -> &'static [&'static str] {
         match self {
-            Ended::Failed => &["FAILED", "TIMED_OUT", "SKIPPED"],
-            Ended::Short => &["FAILED"],
-            Ended::Cancelled => &["CANCELLED"],
+            FailureKind::Failed => &["FAILED", "TIMED_OUT", "SKIPPED"],
+            FailureKind::Short => &["FAILED"],
+            FailureKind::Cancelled => &["CANCELLED"],
         }
     }
 }
 
 /// `tasks 1,4-5: ares resubmit --failed 17`, for each way in which tasks have ended.
-pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(Ended, String)> {
+pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(FailureKind, String)> {
     let Some(progress) = job.array else { return Vec::new() };
     let mut lines = Vec::new();
     if progress.failed + progress.timed_out + progress.skipped > 0
-        && let Ok(tasks) = tasks_that_ended(client, job.id, Ended::Failed.outcomes()).await
+        && let Ok(tasks) = tasks_that_ended(client, job.id, FailureKind::Failed.outcomes()).await
     {
         let more_mib = job.spec.as_ref().and_then(|spec| spec.shape.as_ref()).map_or(0, memory::next_mib);
         let short = if more_mib > 0 { short_of_memory(client, job, progress.failed).await } else { Vec::new() };
@@ -62,9 +62,9 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(Ended, String)> {
         lines.extend(of_failed((job.id, &parents), &tasks, &short, more_mib));
     }
     if progress.cancelled > 0
-        && let Ok(tasks) = tasks_that_ended(client, job.id, Ended::Cancelled.outcomes()).await
+        && let Ok(tasks) = tasks_that_ended(client, job.id, FailureKind::Cancelled.outcomes()).await
     {
-        lines.push((Ended::Cancelled, line(&tasks, &format!("--cancelled {}", job.id))));
+        lines.push((FailureKind::Cancelled, line(&tasks, &format!("--cancelled {}", job.id))));
     }
     lines
 }
@@ -72,7 +72,7 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(Ended, String)> {
 /// The jobs for whose failure tasks of this array were skipped, and those before them. Without them the tasks would start at once.
 async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
     /// Most requests.
-    const LOOKS: usize = 64;
+    const MAX_REQUESTS: usize = 64;
     let needed = |job: &v1::Job| -> Vec<u64> {
         let after = job.spec.iter().flat_map(|spec| &spec.after);
         after
@@ -81,12 +81,12 @@ async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
             .collect()
     };
     let (mut open, mut found) = (needed(array), BTreeSet::new());
-    for _ in 0..LOOKS {
+    for _ in 0..MAX_REQUESTS {
         let Some(job_id) = open.pop() else { break };
         let Ok(parent) = client.get_job(v1::GetJobRequest { job_id, read: read_mode(false) }).await else { continue };
         let has_failed = match parent.array {
             Some(tasks) => tasks.failed + tasks.timed_out + tasks.skipped > 0,
-            None => Ended::Failed.outcomes().contains(&parent.state.as_str()),
+            None => FailureKind::Failed.outcomes().contains(&parent.state.as_str()),
         };
         if has_failed && found.insert(job_id) {
             open.extend(needed(&parent));
@@ -97,7 +97,7 @@ async fn failed_parents(client: &Client, array: &v1::Job) -> Vec<u64> {
 
 /// `17_3: attempt 1 could not start ...`, if that is how this task failed: then it has no output.
 pub async fn unstarted(client: &Client, array: u64, index: u32) -> Option<String> {
-    let task = JobRef::of(array).task(index);
+    let task = JobRef::from_id(array).task(index);
     let request = v1::GetJobRequest { job_id: task.resolve(client).await.ok()?, read: read_mode(false) };
     let why = could_not_start(client.get_job(request).await.ok()?.attempts.last()?)?;
     Some(format!("{task}: {why}"))
@@ -113,8 +113,8 @@ pub async fn first_unstarted(client: &Client, job: &v1::Job) -> Option<String> {
 /// `218 (SUCCEEDED), 240 (RUNNING)`: the jobs that run an array's tasks again, as far as a short search finds them.
 pub async fn later(client: &Client, job: &v1::Job) -> Option<String> {
     /// Most requests, and most jobs that are named.
-    const PAGES: usize = 10;
-    const NAMED: usize = 5;
+    const MAX_PAGES: usize = 10;
+    const MAX_LISTED_JOBS: usize = 5;
     job.array.filter(|tasks| tasks.failed + tasks.timed_out + tasks.skipped + tasks.cancelled > 0)?;
     let filter = v1::JobFilter {
         users: vec![job.user.clone()],
@@ -124,16 +124,16 @@ pub async fn later(client: &Client, job: &v1::Job) -> Option<String> {
         ..Default::default()
     };
     let request =
-        v1::ListJobsRequest { ended: true, brief: true, limit: PAGE, filter: Some(filter), ..Default::default() };
+        v1::ListJobsRequest { ended: true, brief: true, limit: PAGE_SIZE, filter: Some(filter), ..Default::default() };
     let (mut found, mut pages) = (BTreeMap::new(), 0);
     let take = |page: Vec<v1::Job>| {
         found.extend(page.into_iter().filter(|new| new.again_of == job.id).map(|new| (new.id, new.state)));
         pages += 1;
-        pages < PAGES
+        pages < MAX_PAGES
     };
     // Without an answer none is named.
     let _ = each_page(client, request, take).await;
-    let older = found.len().saturating_sub(NAMED);
+    let older = found.len().saturating_sub(MAX_LISTED_JOBS);
     let named: Vec<String> = found.iter().skip(older).map(|(id, state)| format!("{id} ({state})")).collect();
     let more = if older > 0 { format!(" and {older} earlier") } else { String::new() };
     (!named.is_empty()).then(|| format!("{}{more}", named.join(", ")))
@@ -142,15 +142,15 @@ pub async fn later(client: &Client, job: &v1::Job) -> Option<String> {
 /// The tasks that needed more memory than they asked for, among so many that failed.
 async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<IndexRange> {
     /// Most requests.
-    const PAGES: usize = 40;
+    const MAX_PAGES: usize = 40;
     let filter = v1::JobFilter {
         ids: vec![v1::IdRange { first: array.id, last: array.id }],
-        states: Ended::Short.outcomes().iter().map(|state| (*state).to_owned()).collect(),
+        states: FailureKind::Short.outcomes().iter().map(|state| (*state).to_owned()).collect(),
         since_unix_ms: array.submitted_unix_ms,
         ..Default::default()
     };
     let request =
-        v1::ListJobsRequest { ended: true, brief: true, limit: PAGE, filter: Some(filter), ..Default::default() };
+        v1::ListJobsRequest { ended: true, brief: true, limit: PAGE_SIZE, filter: Some(filter), ..Default::default() };
     let (mut short, mut seen, mut pages) = (Vec::new(), 0, 0);
     let take = |page: Vec<v1::Job>| {
         for task in page.iter().filter(|task| task.array_job_id == array.id && task.state == "FAILED") {
@@ -159,7 +159,7 @@ async fn short_of_memory(client: &Client, array: &v1::Job, failed: u32) -> Vec<I
             short.extend(memory::was_short(task).then_some(one));
         }
         pages += 1;
-        seen < failed && pages < PAGES
+        seen < failed && pages < MAX_PAGES
     };
     // Without an answer they are among those that failed.
     let _ = each_page(client, request, take).await;
@@ -174,21 +174,21 @@ fn of_failed(
     failed: &[IndexRange],
     short: &[IndexRange],
     more_mib: u64,
-) -> Vec<(Ended, String)> {
+) -> Vec<(FailureKind, String)> {
     let all: String = parents.iter().chain([&array]).map(|id| format!(" {id}")).collect();
     let others: Vec<IndexRange> = failed.iter().flat_map(|range| without(*range, short)).collect();
     if short.is_empty() {
-        return vec![(Ended::Failed, line(failed, &format!("--failed{all}")))];
+        return vec![(FailureKind::Failed, line(failed, &format!("--failed{all}")))];
     }
     let more = format!("--mem {}", spelled_mib(more_mib));
     // A long list of indexes is not for people: then the others get more memory, too.
-    if others.is_empty() || others.len().max(short.len()) > RANGES {
-        return vec![(Ended::Short, line(failed, &format!("--failed{all} {more}")))];
+    if others.is_empty() || others.len().max(short.len()) > MAX_RANGES {
+        return vec![(FailureKind::Short, line(failed, &format!("--failed{all} {more}")))];
     }
     let named = |tasks: &[IndexRange]| format!("{array}_{}", all_indexes(tasks));
     vec![
-        (Ended::Failed, line(&others, &named(&others))),
-        (Ended::Short, line(short, &format!("{} {more}", named(short)))),
+        (FailureKind::Failed, line(&others, &named(&others))),
+        (FailureKind::Short, line(short, &format!("{} {more}", named(short)))),
     ]
 }
 
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn tasks_are_run_again_by_one_command() {
         let failed = of_failed((17, &[]), &[range(1, 1), range(4, 5)], &[], 0);
-        assert_eq!(failed, [(Ended::Failed, "tasks 1,4-5: ares resubmit --failed 17".to_owned())]);
+        assert_eq!(failed, [(FailureKind::Failed, "tasks 1,4-5: ares resubmit --failed 17".to_owned())]);
         assert_eq!(line(&[range(3, 3)], "--cancelled 17"), "task 3: ares resubmit --cancelled 17");
     }
 
@@ -217,14 +217,14 @@ mod tests {
     fn tasks_that_ran_out_of_memory_get_more() {
         let failed = [range(1, 1), range(4, 6)];
         let apart = [
-            (Ended::Failed, "tasks 1,4,6: ares resubmit 17_1,4,6".to_owned()),
-            (Ended::Short, "task 5: ares resubmit 17_5 --mem 2GiB".to_owned()),
+            (FailureKind::Failed, "tasks 1,4,6: ares resubmit 17_1,4,6".to_owned()),
+            (FailureKind::Short, "task 5: ares resubmit 17_5 --mem 2GiB".to_owned()),
         ];
         assert_eq!(of_failed((17, &[]), &failed, &[range(5, 5)], 2_048), apart);
         let all = "tasks 1,4-6: ares resubmit --failed 17 --mem 2GiB".to_owned();
-        assert_eq!(of_failed((17, &[]), &failed, &failed, 2_048), [(Ended::Short, all)]);
+        assert_eq!(of_failed((17, &[]), &failed, &failed, 2_048), [(FailureKind::Short, all)]);
         let odd: Vec<IndexRange> = (0..100).map(|nth| range(2 * nth, 2 * nth)).collect();
         let all = "tasks 0-199: ares resubmit --failed 17 --mem 2GiB".to_owned();
-        assert_eq!(of_failed((17, &[]), &[range(0, 199)], &odd, 2_048), [(Ended::Short, all)]);
+        assert_eq!(of_failed((17, &[]), &[range(0, 199)], &odd, 2_048), [(FailureKind::Short, all)]);
     }
 }

@@ -6,7 +6,7 @@ use crate::connect::calls::machines_of;
 use crate::words::to_come;
 
 /// When the job goes back to the queue, if one of its machines is being drained.
-pub async fn told(client: &Client, job: &v1::Job) -> Option<String> {
+pub async fn drain_notice(client: &Client, job: &v1::Job) -> Option<String> {
     let nodes = machines_of(client, std::slice::from_ref(job)).await;
     leaves(job, &nodes, jiff::Timestamp::now().as_millisecond())
 }

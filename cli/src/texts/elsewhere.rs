@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use proto::{Client, v1};
 
-use super::silence::Silent;
+use super::silence::SilentNodes;
 use super::why::row;
 use crate::output::visible;
 use crate::words::{span, to_come};
 
 /// `why` also answers without a leader, and only a leader asks partners.
-const PATIENCE: Duration = Duration::from_secs(3);
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Empty without partners, and if the leader does not answer.
-pub async fn ask(client: &Client, why: &v1::Why) -> v1::AskElsewhereReply {
+pub async fn fetch_estimates(client: &Client, why: &v1::Why) -> v1::AskElsewhereReply {
     if !why.has_partners || why.code.is_empty() || !why.parts.is_empty() {
         return v1::AskElsewhereReply::default();
     }
-    let asked = tokio::time::timeout(PATIENCE, client.ask_elsewhere(v1::AskElsewhereRequest { job_id: why.job_id }));
+    let asked = tokio::time::timeout(ESTIMATE_TIMEOUT, client.ask_elsewhere(v1::AskElsewhereRequest { job_id: why.job_id }));
     asked.await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
@@ -51,15 +51,15 @@ pub fn lines(asked: &v1::AskElsewhereReply, now_unix_ms: i64) -> Vec<String> {
 }
 
 /// Silent partners by name, and for how many ms if they were ever heard. Empty if the leader does not answer.
-pub async fn silent_partners(client: &Client) -> Silent {
-    let listed = tokio::time::timeout(PATIENCE, client.list_clusters(v1::ListClustersRequest {})).await;
+pub async fn silent_partners(client: &Client) -> SilentNodes {
+    let listed = tokio::time::timeout(ESTIMATE_TIMEOUT, client.list_clusters(v1::ListClustersRequest {})).await;
     let clusters = listed.ok().and_then(Result::ok).unwrap_or_default().clusters;
     let silent = clusters.into_iter().filter(|known| known.state == "SILENT");
     silent.filter_map(|known| Some((known.summary?.name, known.heard_ms))).collect()
 }
 
 /// For a lent job whose partner is not heard, or was restored: what is shown of it may be out of date.
-pub async fn doubt(client: &Client, job: &v1::Job) -> Option<String> {
+pub async fn staleness_warning(client: &Client, job: &v1::Job) -> Option<String> {
     let v1::Lent { cluster: name, is_unsure, .. } = job.lent.as_ref()?;
     let Some(heard_ms) = silent_partners(client).await.remove(name) else {
         return is_unsure.then(|| {

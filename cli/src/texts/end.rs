@@ -8,7 +8,7 @@ use crate::array::{label, summary};
 use crate::words::{span, spelled};
 
 /// Reports on stderr how the job ended.
-pub fn tell(job: &v1::Job) {
+pub fn report_job_end(job: &v1::Job) {
     let Some((end, more)) = ending(job) else { return };
     let what = if job.array.is_some() { "Array" } else { "Job" };
     eprintln!("{what} {} {end}.", job.id);

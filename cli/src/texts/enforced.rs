@@ -7,7 +7,7 @@ use crate::connect::calls::machines_of;
 const RESOURCES: [&str; 3] = ["memory", "cores", "devices"];
 
 /// A text for each machine of the job.
-pub async fn told(client: &Client, job: &v1::Job) -> Vec<String> {
+pub async fn describe_limits(client: &Client, job: &v1::Job) -> Vec<String> {
     let nodes = machines_of(client, std::slice::from_ref(job)).await;
     let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);
     nodes.iter().filter(is_its).filter_map(means).collect()

@@ -204,16 +204,16 @@ impl Line {
 
 /// The job's own variables, whose values the cluster gives to agents alone: the line lacks them, and `ares resubmit` does not.
 pub fn without(job: &v1::Job) -> Option<String> {
-    const SHOWN: usize = 8;
+    const MAX_SHOWN: usize = 8;
     let v1::Body { env, container_env, .. } = job.spec.as_ref()?.body.as_ref()?;
     let id = job.id;
     let all = env.keys().chain(container_env.keys()).map(String::as_str);
     let reserved = [proto::restore::VARIABLE, proto::umask::VARIABLE];
     let mut names: Vec<&str> = all.filter(|name| !is_activated(name) && !reserved.contains(name)).collect();
     names.sort_unstable();
-    let more = names.len().saturating_sub(SHOWN);
+    let more = names.len().saturating_sub(MAX_SHOWN);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    names.truncate(SHOWN);
+    names.truncate(MAX_SHOWN);
     (!names.is_empty())
         .then(|| format!("{}{more}, which the job had: ares resubmit {id} runs it again with them", names.join(", ")))
 }

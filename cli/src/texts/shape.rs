@@ -5,7 +5,7 @@ use proto::v1;
 use crate::words::counted;
 
 /// `2 nodes x 1 rank x 8 GPUs of type h100`, `16 GPUs on as few nodes as hold them x 1 rank`.
-pub fn wished(shape: &v1::Shape) -> String {
+pub fn describe_shape(shape: &v1::Shape) -> String {
     let ranks = counted(shape.ranks_per_node, "rank");
     let types = match shape.gpu_types.as_slice() {
         [] => String::new(),

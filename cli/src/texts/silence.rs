@@ -9,10 +9,10 @@ use crate::connect::calls::machines_of;
 use crate::words::span;
 
 /// Silent machines, and for how many ms, if the answering replica knows.
-pub type Silent = BTreeMap<String, Option<u64>>;
+pub type SilentNodes = BTreeMap<String, Option<u64>>;
 
 /// The silent machines among those of these jobs. All machines of a silent partner are.
-pub async fn machines(client: &Client, jobs: &[v1::Job]) -> Silent {
+pub async fn machines(client: &Client, jobs: &[v1::Job]) -> SilentNodes {
     let mut silent = silent(&machines_of(client, jobs).await);
     if jobs.iter().any(|job| job.lent.is_some() && !job.parts.is_empty()) {
         silent.extend(of_partners(jobs, &silent_partners(client).await));
@@ -20,12 +20,12 @@ pub async fn machines(client: &Client, jobs: &[v1::Job]) -> Silent {
     silent
 }
 
-fn of_partners(jobs: &[v1::Job], partners: &Silent) -> Silent {
+fn of_partners(jobs: &[v1::Job], partners: &SilentNodes) -> SilentNodes {
     let unheard = jobs.iter().filter_map(|job| Some((job, *partners.get(&job.lent.as_ref()?.cluster)?)));
     unheard.flat_map(|(job, heard_ms)| job.parts.iter().map(move |part| (part.node.clone(), heard_ms))).collect()
 }
 
-fn silent(nodes: &[v1::Node]) -> Silent {
+fn silent(nodes: &[v1::Node]) -> SilentNodes {
     let silent = nodes.iter().filter(|node| node.state == "SILENT");
     silent.map(|node| (node.name.clone(), node.heard_ms_ago)).collect()
 }
@@ -36,11 +36,11 @@ pub async fn lines(client: &Client, job: &v1::Job) -> Vec<(&'static str, String)
     let is_its = |node: &&v1::Node| job.parts.iter().any(|part| part.node == node.name);
     let remarks = nodes.iter().filter(is_its).filter(|node| !node.remark.is_empty());
     let remarks = remarks.map(|node| ("Machine", format!("{}: {}", node.name, node.remark)));
-    told(job, &silent(&nodes)).into_iter().map(|told| ("Silent", told)).chain(remarks).collect()
+    silence_warnings(job, &silent(&nodes)).into_iter().map(|told| ("Silent", told)).chain(remarks).collect()
 }
 
 /// The machines of a job as `ares queue` lists them.
-pub fn marked(job: &v1::Job, silent: &Silent) -> String {
+pub fn marked(job: &v1::Job, silent: &SilentNodes) -> String {
     let name = |part: &v1::PlacedPart| match silent.contains_key(&part.node) {
         true => format!("{} (silent)", part.node),
         false => part.node.clone(),
@@ -49,7 +49,7 @@ pub fn marked(job: &v1::Job, silent: &Silent) -> String {
 }
 
 /// Warnings about the job's silent machines, a line each.
-fn told(job: &v1::Job, silent: &Silent) -> Vec<String> {
+fn silence_warnings(job: &v1::Job, silent: &SilentNodes) -> Vec<String> {
     let line = |part: &v1::PlacedPart| {
         // A leader knows nothing of the time before its term.
         let since =

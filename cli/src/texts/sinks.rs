@@ -3,14 +3,14 @@
 use proto::v1;
 
 /// The patterns of the job's files, if it has any.
-pub fn of(job: &v1::Job) -> Option<&v1::Attached> {
+pub fn file_patterns(job: &v1::Job) -> Option<&v1::Attached> {
     let attached = job.spec.as_ref()?.body.as_ref()?.attached.as_ref()?;
     (!attached.stdout.is_empty() || !attached.stderr.is_empty()).then_some(attached)
 }
 
 /// What follows a hint that `ares logs` prints the job's output, so that it holds for files, too.
 pub fn caveat(job: &v1::Job) -> String {
-    let Some(files) = of(job) else { return String::new() };
+    let Some(files) = file_patterns(job) else { return String::new() };
     let out = (!files.stdout.is_empty()).then_some(", or names its file if that can't be read here");
     let err = (count(files) == 2 || files.stdout.is_empty()).then_some("; stderr is in a file that it names");
     out.into_iter().chain(err).collect()

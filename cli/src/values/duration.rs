@@ -26,7 +26,7 @@ pub fn with_unit_ms(option: &str, text: &str) -> Result<u64, Failure> {
 /// A duration, where `0`, `0s` and the like mean none.
 pub fn duration_or_none_ms(option: &str, text: &str) -> Result<u64, Failure> {
     /// Longer than any option allows.
-    const MOST: SignedDuration = SignedDuration::from_hours(3_650 * 24);
+    const MAX_DURATION: SignedDuration = SignedDuration::from_hours(3_650 * 24);
     let too_long = || {
         let (start, end) = (text.chars().take(12).collect::<String>(), if text.len() > 12 { "..." } else { "" });
         Failure::usage(format!("{option} {start}{end} is longer than ten years"))
@@ -44,7 +44,7 @@ pub fn duration_or_none_ms(option: &str, text: &str) -> Result<u64, Failure> {
             Failure::usage(format!("{option} {text:?} is no duration")).advise(advice)
         })?,
     };
-    if duration > MOST {
+    if duration > MAX_DURATION {
         return Err(too_long());
     }
     u64::try_from(duration.as_millis()).map_err(|_| Failure::usage(format!("{option} {text:?} is below zero")))

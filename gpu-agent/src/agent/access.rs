@@ -6,41 +6,41 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::accounts::Accounts;
-use super::bystander::{ask, barrier};
+use super::bystander::{run_probe, first_inaccessible_dir};
 use crate::shim::record::User;
-use crate::user_rights::with_rights_of;
+use crate::user_rights::as_user;
 
 /// Time between two looks: a script that hardens the machine may close a directory at any time.
-const LOOK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long the file system has to answer.
-const ANSWERS: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Clones share what was found.
 #[derive(Clone)]
-pub struct Access {
+pub struct DirAccess {
     /// `None` = jobs run as the agent's user, or each as its own.
     user: Option<User>,
     attempts: PathBuf,
     closed: Arc<Mutex<Option<String>>>,
 }
 
-impl Access {
+impl DirAccess {
     /// `attempts`: the directory of all attempts.
-    pub fn to(attempts: &Path, accounts: &Accounts) -> Self {
-        Self { user: accounts.of_all().cloned(), attempts: attempts.to_owned(), closed: Arc::default() }
+    pub fn new(attempts: &Path, accounts: &Accounts) -> Self {
+        Self { user: accounts.shared_user().cloned(), attempts: attempts.to_owned(), closed: Arc::default() }
     }
 
     /// Why no job may start here; `None` = the way is open, as far as is known.
-    pub fn closed(&self) -> Option<String> {
+    pub fn denial_reason(&self) -> Option<String> {
         self.closed.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub async fn look(&self) {
+    pub async fn check(&self) {
         let Some(user) = self.user.clone() else { return };
         let (name, attempts) = (user.name.clone(), self.attempts.clone());
-        let look = move || with_rights_of(Some(&user), || barrier(&attempts).map(Path::to_owned)).ok().flatten();
+        let look = move || as_user(Some(&user), || first_inaccessible_dir(&attempts).map(Path::to_owned)).ok().flatten();
         // A file system that hangs is told elsewhere.
-        let Some(barred) = ask(ANSWERS, look).await.found() else { return };
+        let Some(barred) = run_probe(PROBE_TIMEOUT, look).await.found() else { return };
         let why = barred.map(|dir| {
             let dir = dir.display();
             format!("{name}, as whom jobs run, can't enter {dir}, above their directories: chmod o+x {dir} opens it")
@@ -54,8 +54,8 @@ impl Access {
 
     pub async fn watch(self) {
         loop {
-            tokio::time::sleep(LOOK).await;
-            self.look().await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            self.check().await;
         }
     }
 }

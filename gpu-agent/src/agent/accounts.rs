@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::unistd::{Gid, Uid, geteuid, getgrouplist};
 use tokio::sync::mpsc::UnboundedSender;
-use trust::accounts::{NOBODY, least_uid};
+use trust::accounts::{NOBODY, min_user_uid};
 
 use super::core::Event;
 use crate::shim::record::User;
@@ -20,16 +20,16 @@ use crate::shim::record::User;
 /// First word of the reason; the leader knows it.
 pub const ACCOUNT: &str = "ACCOUNT";
 /// Time between two looks for accounts that were missing.
-const LOOK: Duration = Duration::from_secs(10);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// How long a refusal is told to operators.
-const TOLD: Duration = Duration::from_secs(24 * 3_600);
+const WARNING_TTL: Duration = Duration::from_secs(24 * 3_600);
 /// Refused users that are remembered, and those that a remark names.
-const REFUSED: usize = 1_000;
-const NAMED: usize = 3;
+const MAX_REFUSED_USERS: usize = 1_000;
+const MAX_USERS_IN_WARNING: usize = 3;
 /// How long the machine's directory of accounts has to answer. It may be a service on another machine, such as LDAP.
-const ANSWERS: Duration = Duration::from_secs(10);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unanswered questions beyond which the directory counts as silent, and is asked no more.
-const UNANSWERED: usize = 4;
+const MAX_PENDING_LOOKUPS: usize = 4;
 
 /// Why no job of a user runs here.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,12 +51,12 @@ pub struct Accounts {
 enum Rule {
     /// All jobs run as this user; `None` = as the agent's own.
     Shared(Option<User>),
-    Submitters(Judge),
+    Submitters(AccountPolicy),
 }
 
 /// What decides whether a submitter's account may run jobs here.
 #[derive(Clone, Debug)]
-struct Judge {
+struct AccountPolicy {
     /// This machine's name.
     node: String,
     /// The agent's own account, if it is not root: it can't take another one's rights.
@@ -72,23 +72,23 @@ impl Accounts {
     }
 
     /// Each job runs as its submitter. `node`: this machine's name; `root_jobs`: root is one of them.
-    pub fn of_submitters(node: &str, root_jobs: bool) -> Self {
+    pub fn per_submitter(node: &str, root_jobs: bool) -> Self {
         let own = (!geteuid().is_root()).then(|| own_name(geteuid()));
-        let judge = Judge { node: node.to_owned(), own, root_jobs, least_uid: least_uid() };
+        let judge = AccountPolicy { node: node.to_owned(), own, root_jobs, least_uid: min_user_uid() };
         Self { rule: Rule::Submitters(judge), refused: Arc::default() }
     }
 
     /// Whether the jobs of different users must not read each other's output.
-    pub fn are_apart(&self) -> bool {
+    pub fn isolates_users(&self) -> bool {
         matches!(self.rule, Rule::Submitters(_))
     }
 
     /// The user that a job of `name` runs as; `None` = the agent's own.
-    pub fn of_job(&self, name: &str) -> Result<Option<User>, Refusal> {
+    pub fn user_for_job(&self, name: &str) -> Result<Option<User>, Refusal> {
         let judged = self.find(name);
         if let Err(Refusal::Account(why)) = &judged {
             let mut refused = self.refused();
-            if refused.len() >= REFUSED && !refused.contains_key(name) {
+            if refused.len() >= MAX_REFUSED_USERS && !refused.contains_key(name) {
                 refused.pop_first();
             }
             refused.insert(name.to_owned(), (why.clone(), Instant::now()));
@@ -105,7 +105,7 @@ impl Accounts {
     }
 
     /// The user that all jobs run as, if it is not the agent's own.
-    pub fn of_all(&self) -> Option<&User> {
+    pub fn shared_user(&self) -> Option<&User> {
         match &self.rule {
             Rule::Shared(user) => user.as_ref(),
             Rule::Submitters(_) => None,
@@ -113,12 +113,12 @@ impl Accounts {
     }
 
     /// A remark for operators, as a clause without a full stop.
-    pub fn told(&self) -> Option<String> {
+    pub fn warning(&self) -> Option<String> {
         let refused = self.refused();
         let recent: Vec<&str> =
-            refused.values().filter(|(_, at)| at.elapsed() < TOLD).map(|(why, _)| why.as_str()).collect();
-        let mut told = recent.iter().take(NAMED).copied().collect::<Vec<_>>().join("; ");
-        if let Some(more) = recent.len().checked_sub(NAMED).filter(|more| *more > 0) {
+            refused.values().filter(|(_, at)| at.elapsed() < WARNING_TTL).map(|(why, _)| why.as_str()).collect();
+        let mut told = recent.iter().take(MAX_USERS_IN_WARNING).copied().collect::<Vec<_>>().join("; ");
+        if let Some(more) = recent.len().checked_sub(MAX_USERS_IN_WARNING).filter(|more| *more > 0) {
             told.push_str(&format!("; the same for {more} more users"));
         }
         (!told.is_empty()).then(|| format!("{ACCOUNT}: {told}"))
@@ -128,7 +128,7 @@ impl Accounts {
     pub async fn watch(self, events: UnboundedSender<Event>) {
         let Rule::Submitters(judge) = self.rule.clone() else { return };
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
             let (accounts, judge) = (self.clone(), judge.clone());
             match tokio::task::spawn_blocking(move || accounts.has_come(&judge, look_up)).await {
                 Ok(true) => {
@@ -141,7 +141,7 @@ impl Accounts {
     }
 
     /// Forgets the refused users that have an account by now; true = there were some.
-    fn has_come(&self, judge: &Judge, look_up: impl Fn(&str) -> io::Result<Option<User>>) -> bool {
+    fn has_come(&self, judge: &AccountPolicy, look_up: impl Fn(&str) -> io::Result<Option<User>>) -> bool {
         // The lock is not held while a directory service is asked.
         let names: Vec<String> = self.refused().keys().cloned().collect();
         let come: Vec<String> = names.into_iter().filter(|name| judge.judge(name, &look_up).is_ok()).collect();
@@ -158,7 +158,7 @@ impl Accounts {
     }
 }
 
-impl Judge {
+impl AccountPolicy {
     fn judge(
         &self,
         name: &str,
@@ -187,20 +187,20 @@ impl Judge {
     }
 }
 
-type Found = io::Result<Option<User>>;
+type LookupResult = io::Result<Option<User>>;
 
 /// Looks an account up, with its groups; `None` = there is none of this name. It is an error if the directory of accounts
 /// does not answer in time.
-pub fn look_up(name: &str) -> Found {
+pub fn look_up(name: &str) -> LookupResult {
     static ASKED: AtomicUsize = AtomicUsize::new(0);
-    in_time(&ASKED, ANSWERS, name.to_owned(), ask)
+    in_time(&ASKED, LOOKUP_TIMEOUT, name.to_owned(), ask)
 }
 
 /// A variable of the agent. A service or a container may lack those that a login sets: they then come from its account.
 pub fn own_variable(name: &str) -> Option<String> {
     static ASKED: AtomicUsize = AtomicUsize::new(0);
     static OWN: LazyLock<Option<User>> =
-        LazyLock::new(|| in_time(&ASKED, ANSWERS, String::new(), |_| ask(&own_name(geteuid()))).ok().flatten());
+        LazyLock::new(|| in_time(&ASKED, LOOKUP_TIMEOUT, String::new(), |_| ask(&own_name(geteuid()))).ok().flatten());
     let non_empty = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     match name {
         "USER" | "LOGNAME" => [name, "USER", "LOGNAME"]
@@ -214,9 +214,9 @@ pub fn own_variable(name: &str) -> Option<String> {
 }
 
 /// `asked` counts the questions without an answer: each keeps a thread.
-fn in_time(asked: &'static AtomicUsize, patience: Duration, name: String, ask: fn(&str) -> Found) -> Found {
+fn in_time(asked: &'static AtomicUsize, patience: Duration, name: String, ask: fn(&str) -> LookupResult) -> LookupResult {
     let silent = || io::Error::new(io::ErrorKind::TimedOut, "this machine's directory of accounts does not answer");
-    if asked.fetch_add(1, Ordering::Relaxed) >= UNANSWERED {
+    if asked.fetch_add(1, Ordering::Relaxed) >= MAX_PENDING_LOOKUPS {
         asked.fetch_sub(1, Ordering::Relaxed);
         return Err(silent());
     }
@@ -233,7 +233,7 @@ fn in_time(asked: &'static AtomicUsize, patience: Duration, name: String, ask: f
     answer.recv_timeout(patience).unwrap_or_else(|_| Err(silent()))
 }
 
-fn ask(name: &str) -> Found {
+fn ask(name: &str) -> LookupResult {
     let found = match nix::unistd::User::from_name(name) {
         // So some directory services say that there is none.
         Err(Errno::ENOENT | Errno::ESRCH) => None,
@@ -274,8 +274,8 @@ mod tests {
         Ok(Some(User { name: name.to_owned(), uid, gid: uid, groups: vec![uid], home, shell }))
     }
 
-    fn judge(own: Option<&str>, root_jobs: bool) -> Judge {
-        Judge { node: "gpu1".into(), own: own.map(str::to_owned), root_jobs, least_uid: 1_000 }
+    fn judge(own: Option<&str>, root_jobs: bool) -> AccountPolicy {
+        AccountPolicy { node: "gpu1".into(), own: own.map(str::to_owned), root_jobs, least_uid: 1_000 }
     }
 
     #[test]
@@ -307,26 +307,26 @@ mod tests {
     fn a_refused_user_is_told_until_its_account_is_there() {
         let judge = judge(None, false);
         let known = Accounts { rule: Rule::Submitters(judge.clone()), refused: Arc::default() };
-        assert!(matches!(known.of_job("no-such-user"), Err(Refusal::Account(_))));
-        assert_eq!(known.told().unwrap(), "ACCOUNT: there is no account no-such-user on gpu1: make one there");
+        assert!(matches!(known.user_for_job("no-such-user"), Err(Refusal::Account(_))));
+        assert_eq!(known.warning().unwrap(), "ACCOUNT: there is no account no-such-user on gpu1: make one there");
         assert!(!known.has_come(&judge, |_| Ok(None)));
         assert!(known.has_come(&judge, |_| accounts("ann")));
-        assert_eq!(known.told(), None);
+        assert_eq!(known.warning(), None);
         assert!(!known.has_come(&judge, accounts));
     }
 
     #[test]
     fn a_directory_of_accounts_that_does_not_answer_holds_nothing_up() {
         static ASKED: AtomicUsize = AtomicUsize::new(0);
-        let ask = |patience_ms, ask: fn(&str) -> Found| {
+        let ask = |patience_ms, ask: fn(&str) -> LookupResult| {
             in_time(&ASKED, Duration::from_millis(patience_ms), "ann".into(), ask)
         };
         assert_eq!(ask(60_000, accounts).unwrap().unwrap().uid, 1_000);
-        let hangs: fn(&str) -> Found = |_| {
+        let hangs: fn(&str) -> LookupResult = |_| {
             std::thread::sleep(Duration::from_secs(3_600));
             Ok(None)
         };
-        for _ in 0..UNANSWERED {
+        for _ in 0..MAX_PENDING_LOOKUPS {
             assert_eq!(ask(1, hangs).unwrap_err().kind(), io::ErrorKind::TimedOut);
         }
         let began = Instant::now();

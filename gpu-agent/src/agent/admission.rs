@@ -16,11 +16,11 @@ use trust::{Ca, Certificate, Key, Tls, TlsError, from_hex, hex};
 use super::identity::Membership;
 use super::session::is_removed;
 use super::{Error, Options};
-use crate::shim::record::{begin, settle};
+use crate::shim::record::{create_temp, commit_temp};
 
 pub(super) const FILE: &str = "certificate.json";
 /// A certificate that the machine is to use later: see `renewal`.
-const NEXT: &str = "next-certificate.json";
+const NEXT_CERTIFICATE_FILE: &str = "next-certificate.json";
 
 #[derive(Default, Serialize, Deserialize)]
 struct Stored {
@@ -38,7 +38,7 @@ struct Stored {
 
 /// What a machine has once the cluster admitted it.
 #[derive(Clone, Debug)]
-pub struct Admission {
+pub struct Enrollment {
     pub tls: Tls,
     /// The machine's own key.
     pub key: Arc<Key>,
@@ -49,27 +49,27 @@ pub struct Admission {
 }
 
 /// How long the cluster may take to say that it has removed the machine.
-const ANSWERS: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
+const REMOVAL_CHECK_TIMEOUTS: Patience = Patience { call: Duration::from_secs(5), attempt: Duration::from_secs(2) };
 
-impl Admission {
+impl Enrollment {
     /// Whether the cluster has removed this machine. Without an answer the agent will be told.
-    pub async fn is_over(&self, server: &str) -> bool {
+    pub async fn is_revoked(&self, server: &str) -> bool {
         let identity = Identity::default().trusting(Some(self.tls.clone()));
-        let client = Client::new(vec![server.to_owned()], identity).with_patience(ANSWERS);
+        let client = Client::new(vec![server.to_owned()], identity).with_patience(REMOVAL_CHECK_TIMEOUTS);
         client.status(v1::StatusRequest {}).await.is_err_and(|error| is_removed(&error))
     }
 }
 
 /// The admission that the directory keeps.
-pub fn kept(dir: &Path) -> Result<Option<Admission>, Error> {
+pub fn load(dir: &Path) -> Result<Option<Enrollment>, Error> {
     let Some(stored) = read(dir, FILE)? else { return Ok(None) };
     let damaged = |error: TlsError| Error::io(dir.join(FILE).display().to_string())(io::Error::other(error));
     admission(&stored).map(Some).map_err(damaged)
 }
 
 /// The CA of the certificate that the machine is to use later.
-pub(super) fn next(dir: &Path) -> Result<Option<Ca>, Error> {
-    Ok(read(dir, NEXT)?.and_then(|stored| stored.ca.parse().ok()))
+pub(super) fn next_ca(dir: &Path) -> Result<Option<Ca>, Error> {
+    Ok(read(dir, NEXT_CERTIFICATE_FILE)?.and_then(|stored| stored.ca.parse().ok()))
 }
 
 fn read(dir: &Path, file: &str) -> Result<Option<Stored>, Error> {
@@ -85,23 +85,23 @@ fn read(dir: &Path, file: &str) -> Result<Option<Stored>, Error> {
     }
 }
 
-fn admission(stored: &Stored) -> Result<Admission, TlsError> {
+fn admission(stored: &Stored) -> Result<Enrollment, TlsError> {
     let bytes = |text: &String| from_hex(text).ok_or(TlsError::Key);
     let chain = stored.certificates.iter().map(bytes).collect::<Result<_, _>>()?;
     let own = Certificate { chain, key: Key::from_bytes(&bytes(&stored.key)?)? };
-    let tls = Tls::of_machine(stored.ca.parse().map_err(TlsError::Other)?, &own)?;
+    let tls = Tls::for_machine(stored.ca.parse().map_err(TlsError::Other)?, &own)?;
     let (cluster, servers, former) = (stored.cluster.clone(), stored.servers.clone(), stored.former.clone());
-    Ok(Admission { tls, key: Arc::new(own.key), cluster, servers, former })
+    Ok(Enrollment { tls, key: Arc::new(own.key), cluster, servers, former })
 }
 
 /// The machine's admission: the kept one, or a new one for the join token. `None` in an open cluster.
-pub(super) async fn of(options: &Options) -> Result<Option<Admission>, Error> {
-    let kept = kept(&options.dir)?;
-    let is_of = |kept: &Admission, ca: Ca| kept.tls.ca() == ca || kept.former.contains(&ca.to_string());
+pub(super) async fn load_or_enroll(options: &Options) -> Result<Option<Enrollment>, Error> {
+    let kept = load(&options.dir)?;
+    let is_of = |kept: &Enrollment, ca: Ca| kept.tls.ca() == ca || kept.former.contains(&ca.to_string());
     match options.ca {
         Some(ca) if !kept.as_ref().is_some_and(|kept| is_of(kept, ca)) => {
             let key = Key::generate().map_err(failed)?;
-            ask(&options.dir, options.servers.clone(), ca, options.join_token.expose(), key).await.map(Some)
+            enroll(&options.dir, options.servers.clone(), ca, options.join_token.expose(), key).await.map(Some)
         }
         _ => Ok(kept),
     }
@@ -113,22 +113,22 @@ fn failed(error: TlsError) -> Error {
 
 /// Trades an invitation's secret or the join token for a certificate of the key, and keeps both. An invitation can be
 /// traded again for the same key alone.
-pub async fn ask(dir: &Path, servers: Vec<String>, ca: Ca, secret: &str, key: Key) -> Result<Admission, Error> {
+pub async fn enroll(dir: &Path, servers: Vec<String>, ca: Ca, secret: &str, key: Key) -> Result<Enrollment, Error> {
     let stored = Stored { ca: ca.to_string(), servers, ..Stored::default() };
-    trade(dir, FILE, Tls::of_client(ca).map_err(failed)?, secret, &key, stored).await
+    trade(dir, FILE, Tls::for_client(ca).map_err(failed)?, secret, &key, stored).await
 }
 
 /// Gets a certificate of this CA for later. A machine that has one shows it, and keeps its key; others show the join token.
 pub(super) async fn renew(dir: &Path, servers: Vec<String>, ca: Ca, join_token: &str) -> Result<(), Error> {
     let stored = Stored { ca: ca.to_string(), servers, ..Stored::default() };
-    let traded = match kept(dir)? {
-        Some(Admission { tls, key, former, .. }) => {
+    let traded = match load(dir)? {
+        Some(Enrollment { tls, key, former, .. }) => {
             let former = former.into_iter().chain([tls.ca().to_string()]).collect();
-            trade(dir, NEXT, tls, "", &key, Stored { former, ..stored }).await
+            trade(dir, NEXT_CERTIFICATE_FILE, tls, "", &key, Stored { former, ..stored }).await
         }
         None => {
-            let (tls, key) = (Tls::of_client(ca).map_err(failed)?, Key::generate().map_err(failed)?);
-            trade(dir, NEXT, tls, join_token, &key, stored).await
+            let (tls, key) = (Tls::for_client(ca).map_err(failed)?, Key::generate().map_err(failed)?);
+            trade(dir, NEXT_CERTIFICATE_FILE, tls, join_token, &key, stored).await
         }
     };
     traded.map(drop)
@@ -136,12 +136,12 @@ pub(super) async fn renew(dir: &Path, servers: Vec<String>, ca: Ca, join_token: 
 
 /// Puts the later certificate in the place of the present one, for the agent's next start.
 pub(super) fn use_next(dir: &Path) -> Result<(), Error> {
-    let renamed = fs::rename(dir.join(NEXT), dir.join(FILE)).and_then(|()| File::open(dir)?.sync_all());
-    renamed.map_err(Error::io(dir.join(NEXT).display().to_string()))
+    let renamed = fs::rename(dir.join(NEXT_CERTIFICATE_FILE), dir.join(FILE)).and_then(|()| File::open(dir)?.sync_all());
+    renamed.map_err(Error::io(dir.join(NEXT_CERTIFICATE_FILE).display().to_string()))
 }
 
 /// Asks for a certificate of the key, and keeps it in this file. `stored`: what is known of it beforehand.
-async fn trade(dir: &Path, file: &str, tls: Tls, secret: &str, key: &Key, stored: Stored) -> Result<Admission, Error> {
+async fn trade(dir: &Path, file: &str, tls: Tls, secret: &str, key: &Key, stored: Stored) -> Result<Enrollment, Error> {
     let identity = Identity::default().trusting(Some(tls));
     let request = v1::AcceptRequest { secret: secret.to_owned(), public_key: key.public().into(), replica: false };
     let client = Client::new(stored.servers.clone(), identity);
@@ -150,7 +150,7 @@ async fn trade(dir: &Path, file: &str, tls: Tls, secret: &str, key: &Key, stored
     Membership::at(dir).check_cluster(&cluster)?;
     let path = dir.join(file);
     let made = fs::DirBuilder::new().recursive(true).mode(0o755).create(dir);
-    let begun = made.and_then(|()| begin(&path)).map_err(Error::io(dir.display().to_string()))?;
+    let begun = made.and_then(|()| create_temp(&path)).map_err(Error::io(dir.display().to_string()))?;
     let reply = client.accept(request).await.map_err(Error::Refused)?;
     let stored = Stored {
         certificates: reply.certificates.iter().map(|der| hex(der)).collect(),
@@ -165,7 +165,7 @@ async fn trade(dir: &Path, file: &str, tls: Tls, secret: &str, key: &Key, stored
 
 fn keep(path: &Path, mut file: File, stored: &Stored) -> io::Result<()> {
     file.write_all(&serde_json::to_vec_pretty(stored)?)?;
-    settle(path, &file, true)
+    commit_temp(path, &file, true)
 }
 
 #[cfg(test)]
@@ -175,9 +175,9 @@ mod tests {
     #[test]
     fn a_certificate_that_was_emptied_is_told_with_what_to_do() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(kept(dir.path()).unwrap().is_none());
+        assert!(load(dir.path()).unwrap().is_none());
         fs::write(dir.path().join(FILE), "").unwrap();
-        let told = kept(dir.path()).unwrap_err().to_string();
+        let told = load(dir.path()).unwrap_err().to_string();
         assert!(told.contains("certificate.json: it is damaged") && told.contains("ares invite"), "{told}");
     }
 }

@@ -10,22 +10,22 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::attempts::Attempts;
 use super::core::Event;
-use super::part::Rank;
-use super::shims::{LOOK_AGAIN, Shims, sweep_pause};
+use super::part::RankState;
+use super::shims::{RETRY_DELAY, Shims, sweep_pause};
 use super::spawn::{Fault, Started};
-use crate::shim::control::{Control, Phase};
+use crate::shim::control::{ControlPage, Phase};
 use crate::shim::record::{self, Containment, Outcome};
 
 /// An attempt whose shims are ordered.
 #[derive(Clone, Copy)]
-pub struct Ordered {
+pub struct SpawnedAttempt {
     pub token: u64,
     pub port: u32,
     pub first_rank: u32,
 }
 
 #[derive(Clone)]
-pub struct Arrivals {
+pub struct StartMonitor {
     pub shims: Shims,
     pub attempts: Attempts,
     pub containment: Containment,
@@ -33,9 +33,9 @@ pub struct Arrivals {
     pub runtime: Handle,
 }
 
-impl Arrivals {
+impl StartMonitor {
     /// Tells once each rank runs, waits at the barrier, or has failed.
-    pub fn await_shims(&self, attempt: Ordered, children: Vec<Result<Started, Fault>>) {
+    pub fn await_shims(&self, attempt: SpawnedAttempt, children: Vec<Result<Started, Fault>>) {
         let arrivals = self.clone();
         in_background(&self.runtime, move || {
             let _inside = arrivals.runtime.enter();
@@ -47,12 +47,12 @@ impl Arrivals {
         });
     }
 
-    fn await_shim(&self, Ordered { token, first_rank, .. }: Ordered, local: u32, child: Started) -> Rank {
+    fn await_shim(&self, SpawnedAttempt { token, first_rank, .. }: SpawnedAttempt, local: u32, child: Started) -> RankState {
         let dir = self.attempts.rank_dir(token, first_rank + local);
-        let contained = self.containment.of_rank(token, first_rank + local);
+        let contained = self.containment.for_rank(token, first_rank + local);
         let ended = child.wait();
         let rank = attach(&self.shims, (token, local), &dir, &contained);
-        if rank != Rank::Vanished {
+        if rank != RankState::Vanished {
             return rank;
         }
         // The shim may have started its rank before it died, so the rank counts as dead only once a search finds no process.
@@ -61,22 +61,22 @@ impl Arrivals {
             std::thread::sleep(sweep_pause(began));
         }
         let may_have_run =
-            Control::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() == Phase::Started);
-        if may_have_run { Rank::Vanished } else { failure(Fault { node: true, why: format!("the shim ended{ended}") }) }
+            ControlPage::open(&dir.join(record::CONTROL)).is_ok_and(|control| control.phase() == Phase::Started);
+        if may_have_run { RankState::Vanished } else { failure(Fault { node: true, why: format!("the shim ended{ended}") }) }
     }
 }
 
 /// Repeats until the shim's state is known: until then its rank may run.
-fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment) -> Rank {
+fn attach(shims: &Shims, key: (u64, u32), dir: &Path, containment: &Containment) -> RankState {
     let began = Instant::now();
     loop {
         match shims.attach(key, dir, containment.clone()) {
             Ok(rank) => return rank,
             // On a busy machine it may still be on its way.
-            Err(_) if began.elapsed() < LOOK_AGAIN * 5 => std::thread::sleep(sweep_pause(began)),
+            Err(_) if began.elapsed() < RETRY_DELAY * 5 => std::thread::sleep(sweep_pause(began)),
             Err(error) => {
                 tracing::error!(token = key.0, rank = key.1, %error, "what a new shim does can't be looked at");
-                std::thread::sleep(LOOK_AGAIN);
+                std::thread::sleep(RETRY_DELAY);
             }
         }
     }
@@ -97,6 +97,6 @@ pub fn in_background(runtime: &Handle, work: impl FnOnce() + Send + 'static) {
     }
 }
 
-pub fn failure(fault: Fault) -> Rank {
-    Rank::Ended(Outcome::LaunchFailed { node_fault: fault.node, in_vain: false, why: fault.why })
+pub fn failure(fault: Fault) -> RankState {
+    RankState::Ended(Outcome::LaunchFailed { node_fault: fault.node, in_vain: false, why: fault.why })
 }

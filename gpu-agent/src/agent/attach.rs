@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use proto::v1::DesiredLease;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::attempts::{Attempts, Kept, ended, is_held};
-use super::core::{Core, Event, FINISHED_KEPT};
-use super::cpus::Cpus;
-use super::fence::{Fence, Found, Live};
-use super::part::{Part, Rank};
+use super::attempts::{Attempts, AttemptRecord, ended, is_lock_held};
+use super::core::{Core, Event, MAX_FINISHED};
+use super::cpus::CpuAllocator;
+use super::fence::{Fence, FenceStatus, FenceEntry};
+use super::part::{Part, RankState};
 use super::shims::{Shims, sweep_pause};
 use crate::clock::boot_ms;
 use crate::shim::contain::Remains;
@@ -23,54 +23,54 @@ use crate::shim::record::{self, Containment, is_damaged, is_gone};
 
 /// How long to wait for the `pid` file of a shim that the previous agent started just before it ended; it takes a few
 /// ms.
-const SHIM_APPEARS: Duration = Duration::from_secs(5);
+const PID_FILE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A process that survives SIGKILL for longer than this hangs in the kernel.
-const SWEEP_LIMIT: Duration = Duration::from_secs(10);
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// First wait before an unclear attempt is looked at again. It doubles up to the maximum, unless records can't be read:
 /// that attempt's lease runs out meanwhile.
-const AGAIN_FIRST: Duration = Duration::from_secs(1);
-const AGAIN_MAX: Duration = Duration::from_secs(60);
+const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(1);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// What attaching needs. Clones share the shims.
 #[derive(Clone)]
-pub struct Site {
+pub struct ReattachContext {
     pub attempts: Attempts,
     pub shims: Shims,
     pub boot: String,
     /// The state in which the fence file was found.
-    pub found: Found,
+    pub found: FenceStatus,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Sum {
+pub struct ReattachSummary {
     pub all: usize,
     pub running: usize,
     /// Attempts whose end the leader has acknowledged.
     pub settled: Vec<u64>,
     /// Attempts to look at again, with their entries in the fence file.
-    pub left_alone: Vec<(u64, Option<Live>)>,
+    pub left_alone: Vec<(u64, Option<FenceEntry>)>,
 }
 
 /// Adds to the fence file what it lacks, and returns how it is to be taken. `alive`: attempts whose shims are, with their GPUs.
 ///
 /// If attempts are newer than all that the file knows, or have no directory, files were put back from a copy, or are another
 /// agent's. What runs is then watched over like any other, and never started again; the leader hears that more may run.
-pub fn catch_up(
+pub fn repair_fence(
     fence: &mut Fence,
-    found: Found,
+    found: FenceStatus,
     attempts: &Attempts,
     alive: BTreeMap<u64, Vec<String>>,
-) -> io::Result<Found> {
+) -> io::Result<FenceStatus> {
     let newest = fence.content.max_token;
     let unknown: Vec<u64> = attempts.tokens()?.into_iter().filter(|token| *token > newest).collect();
     let has_none = |token: u64| attempts.dir(token).try_exists().is_ok_and(|exists| !exists);
     let is_lost = |token: &u64| !fence.content.live.contains_key(token) && has_none(*token);
     let lost: Vec<(u64, Vec<String>)> = alive.into_iter().filter(|(token, _)| is_lost(token)).collect();
-    if found != Found::Damaged && unknown.is_empty() && lost.is_empty() {
+    if found != FenceStatus::Damaged && unknown.is_empty() && lost.is_empty() {
         return Ok(found);
     }
-    if found != Found::Damaged {
+    if found != FenceStatus::Damaged {
         tracing::error!(
             newest,
             unknown = unknown.len(),
@@ -83,28 +83,28 @@ pub fn catch_up(
     fence.content.floor = fence.content.floor.max(attempts.newest_removed());
     for token in unknown.into_iter().filter(|token| attempts.may_run(*token)) {
         // Without a readable record the attempt is left alone until it is known what became of it.
-        if let Ok(kept) = attempts.kept(token) {
+        if let Ok(kept) = attempts.read_record(token) {
             fence.add(token, kept.live);
         }
     }
     for (token, gpus) in lost {
         // Enough to end its processes, and to say so.
-        fence.add(token, Live { job_id: 0, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new() });
+        fence.add(token, FenceEntry { job_id: 0, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new() });
     }
-    Ok(Found::Damaged)
+    Ok(FenceStatus::Damaged)
 }
 
 /// Must be called within the tokio runtime.
-pub fn attach_all(site: &Site, fence: &mut Fence, cpus: &mut Cpus, core: &mut Core) -> io::Result<Sum> {
+pub fn attach_all(site: &ReattachContext, fence: &mut Fence, cpus: &mut CpuAllocator, core: &mut Core) -> io::Result<ReattachSummary> {
     let mut tokens = site.attempts.tokens()?;
     tokens.extend(fence.content.live.keys());
     tokens.sort_unstable();
     tokens.dedup();
-    let mut sum = Sum { all: tokens.len(), ..Sum::default() };
-    let told_again = tokens.len().saturating_sub(FINISHED_KEPT);
+    let mut sum = ReattachSummary { all: tokens.len(), ..ReattachSummary::default() };
+    let told_again = tokens.len().saturating_sub(MAX_FINISHED);
     for (at, token) in tokens.into_iter().enumerate() {
         let live = fence.content.live.get(&token).cloned();
-        let is_over = at < told_again || site.found == Found::Intact && site.attempts.has_no_record(token);
+        let is_over = at < told_again || site.found == FenceStatus::Intact && site.attempts.has_no_record(token);
         if is_over && live.is_none() && !site.attempts.may_run(token) {
             // The leader has this end, and is told no more of it.
             sum.settled.push(token);
@@ -114,12 +114,12 @@ pub fn attach_all(site: &Site, fence: &mut Fence, cpus: &mut Cpus, core: &mut Co
             Ok(kept) => kept,
             Err(error) => {
                 say_unread(token, &error);
-                core.leave_alone(token, live.clone());
+                core.mark_unresolved(token, live.clone());
                 sum.left_alone.push((token, live));
                 continue;
             }
         };
-        let mut settled = site.found == Found::Intact && live.is_none();
+        let mut settled = site.found == FenceStatus::Intact && live.is_none();
         if !settled {
             // Recorded before the look: if the agent restarts, it must know that this end was not acknowledged.
             fence.add(token, kept.live.clone());
@@ -128,7 +128,7 @@ pub fn attach_all(site: &Site, fence: &mut Fence, cpus: &mut Cpus, core: &mut Co
             Ok(Some(part)) => part,
             unknown => {
                 let unread = unknown.inspect_err(|error| say_unread(token, error)).is_err();
-                core.leave_alone(token, live.filter(|_| unread));
+                core.mark_unresolved(token, live.filter(|_| unread));
                 sum.left_alone.push((token, Some(kept.live.clone())));
                 continue;
             }
@@ -153,8 +153,8 @@ pub fn attach_all(site: &Site, fence: &mut Fence, cpus: &mut Cpus, core: &mut Co
 }
 
 /// Looks at an unclear attempt again and again until its state is known.
-pub fn look_again(site: Site, token: u64, live: Option<Live>, events: UnboundedSender<Event>) {
-    let mut wait = AGAIN_FIRST;
+pub fn retry_until_resolved(site: ReattachContext, token: u64, live: Option<FenceEntry>, events: UnboundedSender<Event>) {
+    let mut wait = INITIAL_RETRY_DELAY;
     tracing::warn!(
         token,
         "an attempt's processes can't be killed, or its records can't be read: left alone, and looked at again until it is \
@@ -163,7 +163,7 @@ pub fn look_again(site: Site, token: u64, live: Option<Live>, events: UnboundedS
     tokio::spawn(async move {
         while !events.is_closed() {
             tokio::time::sleep(wait).await;
-            wait = (wait * 2).min(AGAIN_MAX);
+            wait = (wait * 2).min(MAX_RETRY_DELAY);
             let has_lease = live.is_some();
             let (site, live) = (site.clone(), live.clone());
             let look = move || {
@@ -185,7 +185,7 @@ pub fn look_again(site: Site, token: u64, live: Option<Live>, events: UnboundedS
                     return;
                 }
                 Ok(Ok(None)) => {}
-                Ok(Err(_)) if has_lease => wait = AGAIN_FIRST,
+                Ok(Err(_)) if has_lease => wait = INITIAL_RETRY_DELAY,
                 Ok(Err(error)) => tracing::debug!(token, %error, "looking at an attempt again"),
                 Err(error) => tracing::warn!(token, %error, "looking at an attempt again"),
             }
@@ -195,8 +195,8 @@ pub fn look_again(site: Site, token: u64, live: Option<Live>, events: UnboundedS
 
 /// What is known of an attempt. If its record is gone or damaged, the fence file's entry is enough to ask each rank's
 /// lock, and the leader's set of leases supplies the rest. A token without a directory never had a shim.
-fn kept(site: &Site, live: Option<&Live>, token: u64) -> io::Result<Kept> {
-    match (site.attempts.kept(token), live) {
+fn kept(site: &ReattachContext, live: Option<&FenceEntry>, token: u64) -> io::Result<AttemptRecord> {
+    match (site.attempts.read_record(token), live) {
         (Err(error), Some(live)) if is_gone(&error) || is_damaged(&error) => {
             let lease = DesiredLease {
                 job_id: live.job_id,
@@ -206,7 +206,7 @@ fn kept(site: &Site, live: Option<&Live>, token: u64) -> io::Result<Kept> {
                 devices: live.devices.clone().into_iter().collect(),
                 ..Default::default()
             };
-            Ok(Kept::of(&lease, 0, false, &site.boot, Containment::Weak))
+            Ok(AttemptRecord::new(&lease, 0, false, &site.boot, Containment::Weak))
         }
         (read, _) => read,
     }
@@ -224,7 +224,7 @@ fn say_unread(token: u64, error: &io::Error) {
 }
 
 /// `None` = a process of the attempt is alive and can't be killed: the leader must not hear that the attempt is dead.
-fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
+fn part(site: &ReattachContext, token: u64, kept: &AttemptRecord) -> io::Result<Option<Part>> {
     let lease = DesiredLease {
         token,
         job_id: kept.live.job_id,
@@ -236,30 +236,30 @@ fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
         kill_grace_ms: kept.grace_ms,
         ..Default::default()
     };
-    let mut part = Part::new(&lease, Rank::Vanished);
+    let mut part = Part::new(&lease, RankState::Vanished);
     part.limit_ms = None;
     for local in 0..kept.live.ranks {
         let rank = kept.live.first_rank + local;
         let dir = site.attempts.rank_dir(token, rank);
-        let containment = kept.containment.of_rank(token, rank);
+        let containment = kept.containment.for_rank(token, rank);
         let state = if kept.boot == site.boot {
             await_shim(&dir);
             site.shims.attach((token, local), &dir, containment.clone())?
         } else {
-            ended(&dir)?.unwrap_or(Rank::Vanished).undated()
+            ended(&dir)?.unwrap_or(RankState::Vanished).undated()
         };
-        let gone = state != Rank::Vanished || kept.boot != site.boot || sweep(site, token, &dir, &containment);
+        let gone = state != RankState::Vanished || kept.boot != site.boot || sweep(site, token, &dir, &containment);
         if !gone {
             tracing::error!(token, rank, "processes of an attempt whose shim is gone can't be killed");
             return Ok(None);
         }
         part.ranks[local as usize] = state;
     }
-    let started_at = |(local, rank): (u32, &Rank)| rank.started_at().or_else(|| site.shims.started_at((token, local)));
+    let started_at = |(local, rank): (u32, &RankState)| rank.started_at().or_else(|| site.shims.started_at((token, local)));
     let starts: Option<Vec<u64>> = (0..).zip(&part.ranks).map(started_at).collect();
     part.date_start(starts.into_iter().flatten().max().unwrap_or(0));
     part.port = kept.port;
-    part.open = kept.open || part.ranks.contains(&Rank::Started);
+    part.open = kept.open || part.ranks.contains(&RankState::Started);
     Ok(Some(part))
 }
 
@@ -268,21 +268,21 @@ fn part(site: &Site, token: u64, kept: &Kept) -> io::Result<Option<Part>> {
 fn await_shim(dir: &Path) {
     let began = Instant::now();
     let has = |name| dir.join(name).metadata().is_ok_and(|file| file.len() > 0);
-    let unknown = || is_held(dir) && !(has(record::PID) && has(record::CONTROL) || has(record::EXIT));
-    while unknown() && began.elapsed() < SHIM_APPEARS {
+    let unknown = || is_lock_held(dir) && !(has(record::PID) && has(record::CONTROL) || has(record::EXIT));
+    while unknown() && began.elapsed() < PID_FILE_TIMEOUT {
         std::thread::sleep(Duration::from_millis(2));
     }
 }
 
 /// Kills what a dead shim left of its rank; true = its lock is free and no process is left.
-fn sweep(site: &Site, token: u64, dir: &Path, containment: &Containment) -> bool {
+fn sweep(site: &ReattachContext, token: u64, dir: &Path, containment: &Containment) -> bool {
     let began = Instant::now();
     loop {
-        match if is_held(dir) { Err(Remains::Unknown) } else { site.shims.sweep(token, containment, dir) } {
+        match if is_lock_held(dir) { Err(Remains::Unknown) } else { site.shims.sweep(token, containment, dir) } {
             Ok(()) => return true,
             // Waiting changes nothing about these.
             Err(Remains::Hidden | Remains::Spared(_)) => return false,
-            Err(_) if began.elapsed() > SWEEP_LIMIT => return false,
+            Err(_) if began.elapsed() > SWEEP_TIMEOUT => return false,
             Err(_) => std::thread::sleep(sweep_pause(began)),
         }
     }
@@ -291,7 +291,7 @@ fn sweep(site: &Site, token: u64, dir: &Path, containment: &Containment) -> bool
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::retention::Why;
+    use crate::agent::retention::RemovalReason;
 
     #[test]
     fn a_fence_file_catches_up_with_what_runs() {
@@ -300,24 +300,24 @@ mod tests {
         let (mut fence, found) = Fence::open(dir.path(), "this boot", true).unwrap();
         let mut catch_up = |found, alive: &[u64]| {
             let alive = alive.iter().map(|token| (*token, vec!["g0".to_owned()])).collect();
-            let found = catch_up(&mut fence, found, &attempts, alive).unwrap();
+            let found = repair_fence(&mut fence, found, &attempts, alive).unwrap();
             (found, fence.content.clone())
         };
-        assert_eq!(catch_up(found, &[]).0, Found::Fresh);
+        assert_eq!(catch_up(found, &[]).0, FenceStatus::Fresh);
         let lease = |token| DesiredLease { token, job_id: token + 10, ranks: 1, ..Default::default() };
         for token in [7, 8] {
-            attempts.make(token, &Kept::of(&lease(token), 0, true, "this boot", Containment::Weak), None).unwrap();
+            attempts.make(token, &AttemptRecord::new(&lease(token), 0, true, "this boot", Containment::Weak), None).unwrap();
         }
         let (_, _lock) = attempts.make_rank(8, 0, None).unwrap();
-        attempts.note_removed(&[5, 3], 0, Why::Age).unwrap();
-        let (found, content) = catch_up(Found::Intact, &[8]);
-        assert_eq!(found, Found::Damaged);
-        assert_eq!(content.live, BTreeMap::from([(8, Live::of(&lease(8)))]), "the other one has ended");
+        attempts.note_removed(&[5, 3], 0, RemovalReason::Age).unwrap();
+        let (found, content) = catch_up(FenceStatus::Intact, &[8]);
+        assert_eq!(found, FenceStatus::Damaged);
+        assert_eq!(content.live, BTreeMap::from([(8, FenceEntry::from_lease(&lease(8)))]), "the other one has ended");
         assert_eq!((content.max_token, content.floor), (8, 5));
-        assert_eq!(catch_up(Found::Intact, &[8]).0, Found::Intact);
-        let (found, content) = catch_up(Found::Intact, &[9, 8]);
-        assert_eq!((found, content.live.len()), (Found::Damaged, 2), "of one that runs all was lost");
+        assert_eq!(catch_up(FenceStatus::Intact, &[8]).0, FenceStatus::Intact);
+        let (found, content) = catch_up(FenceStatus::Intact, &[9, 8]);
+        assert_eq!((found, content.live.len()), (FenceStatus::Damaged, 2), "of one that runs all was lost");
         assert!(content.check(9, &[]).is_err() && content.gpus["g0"] == 9, "it is never started again");
-        assert_eq!(catch_up(Found::Intact, &[9, 8]).0, Found::Intact, "told once");
+        assert_eq!(catch_up(FenceStatus::Intact, &[9, 8]).0, FenceStatus::Intact, "told once");
     }
 }

@@ -6,21 +6,21 @@ use std::path::{Path, PathBuf};
 use proto::v1;
 
 use super::item::Item;
-use crate::shim::record::{Attached, Sink};
+use crate::shim::record::{Attachments, Sink};
 
 /// What may stand behind `%` in the name of a file for output.
-pub const LETTERS: &str = "jJAaNntxu";
+pub const PATTERN_LETTERS: &str = "jJAaNntxu";
 /// The name of a script whose own can be no file's.
 const SCRIPT: &str = "script";
-const NAME_BYTES: usize = 255;
+const MAX_NAME_BYTES: usize = 255;
 /// Most zeros that a name asks for, as in `%4t`.
-const WIDTH: usize = 10;
+const MAX_PAD_WIDTH: usize = 10;
 
 /// The script that came with the command, and the name of its file.
 pub fn script(body: &v1::JobBody) -> Option<(&str, &str)> {
     let text = body.attached.as_ref().map(|attached| attached.script.as_str()).filter(|text| !text.is_empty())?;
     let name = body.argv.first().and_then(|word| word.rsplit('/').next()).unwrap_or_default();
-    let is_name = !["", ".", ".."].contains(&name) && name.len() <= NAME_BYTES;
+    let is_name = !["", ".", ".."].contains(&name) && name.len() <= MAX_NAME_BYTES;
     Some((if is_name { name } else { SCRIPT }, text))
 }
 
@@ -53,15 +53,15 @@ pub fn has_terminal(body: &v1::JobBody, rank: u32) -> bool {
 }
 
 /// What the shim of a rank needs of it. `node`: this machine's name.
-pub fn of_rank(
+pub fn for_rank(
     lease: &v1::DesiredLease,
     body: &v1::JobBody,
     script: Option<PathBuf>,
     node: &str,
     rank: u32,
-) -> Attached {
+) -> Attachments {
     let Some(attached) = body.attached.as_ref().filter(|_| !only_holds(body, rank)) else {
-        return Attached::default();
+        return Attachments::default();
     };
     // A partner's job may write into a directory of its home, where this cluster's id is that of another job.
     let job = if lease.home_job_id == 0 { lease.job_id } else { lease.home_job_id };
@@ -80,7 +80,7 @@ pub fn of_rank(
         })
     };
     let sink = |pattern: &str| {
-        let letters = letters(pattern);
+        let letters = pattern_letters(pattern);
         let has = |wanted: &[char]| letters.contains(wanted);
         // What a terminal shows stays there. And machines that share a file over a network would write over each other's lines: it
         // is the first one's.
@@ -89,13 +89,13 @@ pub fn of_rank(
         }
         let has_one_writer = (lease.ranks <= 1 || has(&['t'])) && (lease.array_job_id == 0 || has(&['j', 'J', 'a']));
         Some(Sink {
-            path: filled(pattern, value).ok()?.into(),
+            path: expand_pattern(pattern, value).ok()?.into(),
             replaces: has_one_writer && lease.attempt <= 1 && !attached.appends,
         })
     };
     let stdout = sink(&attached.stdout);
     let stderr = if attached.stderr.is_empty() { stdout.clone() } else { sink(&attached.stderr) };
-    Attached { script: script.unwrap_or_default(), stdout, stderr }
+    Attachments { script: script.unwrap_or_default(), stdout, stderr }
 }
 
 /// A value that adds no directory to a path.
@@ -104,9 +104,9 @@ fn flat(text: &str) -> String {
 }
 
 /// The letters that stand behind a `%`.
-pub fn letters(pattern: &str) -> String {
+pub fn pattern_letters(pattern: &str) -> String {
     let letters = RefCell::new(String::new());
-    let _ = filled(pattern, |letter| {
+    let _ = expand_pattern(pattern, |letter| {
         letters.borrow_mut().push(letter);
         Some(String::new())
     });
@@ -115,7 +115,7 @@ pub fn letters(pattern: &str) -> String {
 
 /// The pattern with a value for each `%` and letter; `%4t` fills it up with zeros, and `%%` is a `%`. An error is a `%`
 /// with what follows it, if there is no value for that.
-pub fn filled(pattern: &str, value: impl Fn(char) -> Option<String>) -> Result<String, String> {
+pub fn expand_pattern(pattern: &str, value: impl Fn(char) -> Option<String>) -> Result<String, String> {
     let (mut name, mut rest) = (String::new(), pattern);
     while let Some((before, behind)) = rest.split_once('%') {
         name.push_str(before);
@@ -127,7 +127,7 @@ pub fn filled(pattern: &str, value: impl Fn(char) -> Option<String>) -> Result<S
             letter => letter.and_then(&value),
         };
         let value = value.ok_or_else(|| format!("%{digits}{}", letter.map(String::from).unwrap_or_default()))?;
-        let width = digits.parse::<usize>().unwrap_or(0).min(WIDTH);
+        let width = digits.parse::<usize>().unwrap_or(0).min(MAX_PAD_WIDTH);
         name.push_str(&format!("{value:0>width$}"));
         rest = &letters[letter.map_or(0, char::len_utf8)..];
     }
@@ -160,7 +160,7 @@ mod tests {
     fn a_job_that_runs_once_only_holds_its_other_machines() {
         let body = body(v1::Attached { once: true, stdout: "/o/%t".into(), ..Default::default() });
         let of = |rank| {
-            let sinks = of_rank(&v1::DesiredLease::default(), &body, None, "n1", rank);
+            let sinks = for_rank(&v1::DesiredLease::default(), &body, None, "n1", rank);
             (command(&body, None, rank).join(" "), sinks.stdout.is_some())
         };
         assert_eq!([0, 1].map(of), [("dir/job.sh a".to_owned(), true), ("sleep infinity".to_owned(), false)]);
@@ -179,7 +179,7 @@ mod tests {
         };
         let path = |pattern: &str, lease: &v1::DesiredLease| {
             let body = body(v1::Attached { stdout: pattern.into(), ..Default::default() });
-            let attached = of_rank(lease, &body, None, "n/1", 3);
+            let attached = for_rank(lease, &body, None, "n/1", 3);
             assert_eq!(attached.stdout, attached.stderr);
             attached.stdout.map(|sink| (sink.path.display().to_string(), sink.replaces))
         };
@@ -197,15 +197,15 @@ mod tests {
         assert_eq!(path("/o/all", &alone), Some(("/o/all".to_owned(), false)), "all tasks write it");
         let on_terminal =
             v1::JobBody { terminal: true, ..body(v1::Attached { stdout: "/o/%t".into(), ..Default::default() }) };
-        let has_file = |rank| of_rank(&alone, &on_terminal, None, "n", rank).stdout.is_some();
+        let has_file = |rank| for_rank(&alone, &on_terminal, None, "n", rank).stdout.is_some();
         assert_eq!([0, 1].map(has_file), [false, true], "the first rank has the terminal");
     }
 
     #[test]
     fn what_has_no_value_is_named() {
-        let known = |letter| LETTERS.contains(letter).then(String::new);
+        let known = |letter| PATTERN_LETTERS.contains(letter).then(String::new);
         for (pattern, wanted) in [("a%j", Ok("a")), ("%q", Err("%q")), ("a%", Err("%")), ("%5", Err("%5"))] {
-            assert_eq!(filled(pattern, known), wanted.map(str::to_owned).map_err(str::to_owned), "{pattern}");
+            assert_eq!(expand_pattern(pattern, known), wanted.map(str::to_owned).map_err(str::to_owned), "{pattern}");
         }
     }
 }

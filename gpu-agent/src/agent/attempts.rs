@@ -19,12 +19,12 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use trust::Ca;
 
-use super::fence::Live;
+use super::fence::FenceEntry;
 use super::history::Grant;
-use super::part::Rank;
-use super::retention::{Old, Why};
+use super::part::RankState;
+use super::retention::{EndedAttempt, RemovalReason};
 use super::tree;
-use crate::shim::record::{self, Containment, Ended, User, is_damaged, is_gone, replace};
+use crate::shim::record::{self, Containment, ExitRecord, User, is_damaged, is_gone, write_atomically};
 use crate::user_rights::Credentials;
 
 const ATTEMPTS: &str = "attempts";
@@ -33,7 +33,7 @@ const WORK: &str = "work";
 const PASS: &str = "pass";
 const SCRIPT: &str = "script";
 const REMOVED: &str = "removed";
-const REMOVED_BYTES: usize = 1 << 20;
+const MAX_REMOVAL_LOG_BYTES: usize = 1 << 20;
 /// The cluster's CA, and those before it.
 const CAS: &str = "cas";
 /// Suffix of a rank's directory until its lock is held.
@@ -41,10 +41,10 @@ const UNFINISHED: &str = ".new";
 
 /// What a restarted agent must know of an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Kept {
+pub struct AttemptRecord {
     /// The attempt's entry for the fence file.
     #[serde(flatten)]
-    pub live: Live,
+    pub live: FenceEntry,
     pub ttl_ms: u64,
     pub grace_ms: u64,
     /// The ranks started at once, without a barrier.
@@ -100,7 +100,7 @@ impl Attempts {
     }
 
     /// Makes a new attempt's directory, with a work directory that belongs to `user`.
-    pub fn make(&self, token: u64, kept: &Kept, user: Option<&User>) -> io::Result<()> {
+    pub fn make(&self, token: u64, kept: &AttemptRecord, user: Option<&User>) -> io::Result<()> {
         let dir = self.dir(token);
         make_dir(&dir, 0o711)?;
         let work = self.work(token);
@@ -109,10 +109,10 @@ impl Attempts {
             chown(&work, Some(user.uid), Some(user.gid))?;
         }
         if !matches!(kept.containment, Containment::PidNamespace { .. }) {
-            replace(&dir.join(record::PLACE), dir.display().to_string().as_bytes(), false)?;
+            write_atomically(&dir.join(record::PLACE), dir.display().to_string().as_bytes(), false)?;
         }
         let credentials = Some(user.map_or_else(Credentials::current, |user| Ok(user.into()))?);
-        replace(&dir.join(PART), &serde_json::to_vec(&Kept { credentials, ..kept.clone() })?, false)
+        write_atomically(&dir.join(PART), &serde_json::to_vec(&AttemptRecord { credentials, ..kept.clone() })?, false)
     }
 
     /// Makes the file with the pass of the attempt's processes, which only their user can read.
@@ -149,10 +149,10 @@ impl Attempts {
             return Ok(());
         }
         let path = self.root.join(CAS);
-        let mut file = record::begin(&path)?;
+        let mut file = record::create_temp(&path)?;
         writeln!(file, "{ca} {}", former.join(" "))?;
         file.set_permissions(Permissions::from_mode(0o644))?;
-        record::settle(&path, &file, false)
+        record::commit_temp(&path, &file, false)
     }
 
     /// Makes a rank's directory and returns it with its held lock, which is passed on to the shim. The directory
@@ -174,7 +174,7 @@ impl Attempts {
         Ok((dir, lock))
     }
 
-    pub fn kept(&self, token: u64) -> io::Result<Kept> {
+    pub fn read_record(&self, token: u64) -> io::Result<AttemptRecord> {
         let bytes = match fs::read(self.dir(token).join(PART)) {
             Err(error) if is_gone(&error) => fs::read(self.packed(token)),
             read => read,
@@ -204,7 +204,7 @@ impl Attempts {
     /// Whether the attempt's record is missing or damaged, as after a power cut soon after its start, or an agent that was killed while it
     /// made the directory.
     pub fn has_no_record(&self, token: u64) -> bool {
-        self.kept(token).is_err_and(|error| is_gone(&error) || is_damaged(&error))
+        self.read_record(token).is_err_and(|error| is_gone(&error) || is_damaged(&error))
     }
 
     /// Whether a shim of this attempt may be alive.
@@ -213,31 +213,31 @@ impl Attempts {
             Ok(entries) => entries.into_iter().any(|entry| {
                 let Ok(entry) = entry else { return true };
                 let is_file = entry.file_type().is_ok_and(|kind| kind.is_file());
-                !is_file && entry.file_name() != WORK && is_held(&entry.path())
+                !is_file && entry.file_name() != WORK && is_lock_held(&entry.path())
             }),
             Err(error) => !is_gone(&error),
         }
     }
 
     /// What retention needs to know of an attempt that has ended.
-    pub fn old(&self, token: u64) -> io::Result<Old> {
+    pub fn retention_info(&self, token: u64) -> io::Result<EndedAttempt> {
         let modified = if self.is_packed(token) { UNIX_EPOCH } else { fs::metadata(self.dir(token))?.modified()? };
         let made = modified.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let kept = self.kept(token).ok();
+        let kept = self.read_record(token).ok();
         let ends = self.ends(token, kept.as_ref()).map(|ended| ended.wall_ms);
         let ended_ms = ends.max().unwrap_or(0).max(u64::try_from(made.as_millis()).unwrap_or(0));
-        Ok(Old { job_id: kept.map_or(0, |kept| kept.live.job_id), ended_ms, bytes: None })
+        Ok(EndedAttempt { job_id: kept.map_or(0, |kept| kept.live.job_id), ended_ms, bytes: None })
     }
 
     /// The exit records of the attempt's ranks on this machine.
-    fn ends(&self, token: u64, kept: Option<&Kept>) -> impl Iterator<Item = Ended> {
+    fn ends(&self, token: u64, kept: Option<&AttemptRecord>) -> impl Iterator<Item = ExitRecord> {
         let ranks = kept.map_or(0..0, |kept| kept.live.first_rank..kept.live.first_rank + kept.live.ranks);
-        ranks.filter_map(move |rank| Ended::read(&self.rank_dir(token, rank)).ok()?)
+        ranks.filter_map(move |rank| ExitRecord::read(&self.rank_dir(token, rank)).ok()?)
     }
 
     /// Processes that still ran when the commands of this attempt's ranks had ended, by name.
     pub fn left_running(&self, token: u64) -> Vec<String> {
-        let kept = self.kept(token).ok();
+        let kept = self.read_record(token).ok();
         let mut names: Vec<String> = self.ends(token, kept.as_ref()).flat_map(|ended| ended.left).collect();
         names.sort_unstable();
         names.dedup();
@@ -255,13 +255,13 @@ impl Attempts {
     }
 
     /// Adds lines `TOKEN MS WHY`, the newest last. Drops the older half once the file exceeds REMOVED_BYTES.
-    pub fn note_removed(&self, tokens: &[u64], now_ms: u64, why: Why) -> io::Result<()> {
+    pub fn note_removed(&self, tokens: &[u64], now_ms: u64, why: RemovalReason) -> io::Result<()> {
         let path = self.root.join(REMOVED);
         let mut text = match fs::read_to_string(&path) {
             Err(error) if is_gone(&error) || is_damaged(&error) => String::new(),
             read => read?,
         };
-        if text.len() > REMOVED_BYTES {
+        if text.len() > MAX_REMOVAL_LOG_BYTES {
             let half = text.split_at(text.len() / 2).1;
             text = half.split_once('\n').map_or("", |(_, rest)| rest).to_owned();
         }
@@ -269,7 +269,7 @@ impl Attempts {
         for token in tokens {
             text.push_str(&format!("{token} {now_ms} {why}\n"));
         }
-        replace(&path, text.as_bytes(), false)
+        write_atomically(&path, text.as_bytes(), false)
     }
 
     /// The newest attempt whose records were removed; 0 = none.
@@ -279,7 +279,7 @@ impl Attempts {
     }
 
     /// When the output of this attempt was removed, and why.
-    pub fn removed(&self, token: u64) -> Option<(u64, Why)> {
+    pub fn removed(&self, token: u64) -> Option<(u64, RemovalReason)> {
         let text = fs::read_to_string(self.root.join(REMOVED)).ok()?;
         text.lines().rev().find_map(|line| {
             let mut words = line.splitn(3, ' ');
@@ -298,10 +298,10 @@ impl Attempts {
     }
 }
 
-impl Kept {
-    pub fn of(lease: &DesiredLease, grace_ms: u64, open: bool, boot: &str, containment: Containment) -> Self {
+impl AttemptRecord {
+    pub fn new(lease: &DesiredLease, grace_ms: u64, open: bool, boot: &str, containment: Containment) -> Self {
         Self {
-            live: Live::of(lease),
+            live: FenceEntry::from_lease(lease),
             ttl_ms: lease.ttl_ms,
             grace_ms,
             open,
@@ -318,20 +318,20 @@ impl Kept {
 }
 
 /// The present CA of the cluster that had this one when a job began. `attempt`: the directory of the job's attempt.
-pub fn present_ca(attempt: &Path, named: Ca) -> Ca {
+pub fn read_current_ca(attempt: &Path, named: Ca) -> Ca {
     let text = attempt.parent().and_then(|root| fs::read_to_string(root.join(CAS)).ok()).unwrap_or_default();
     let mut cas = text.split_whitespace().filter_map(|ca| ca.parse().ok());
     cas.next().filter(|_| cas.any(|former: Ca| former == named)).unwrap_or(named)
 }
 
 /// Reads the record of another agent's attempt. Any user may have made that directory.
-pub fn kept_in(dir: &Path) -> io::Result<Kept> {
+pub fn read_foreign_record(dir: &Path) -> io::Result<AttemptRecord> {
     Ok(serde_json::from_slice(&tree::read(&dir.join(PART))?)?)
 }
 
 /// Whether a shim holds the rank's lock. A directory without a lock never had a shim; a lock that can't be opened may
 /// be held.
-pub fn is_held(rank_dir: &Path) -> bool {
+pub fn is_lock_held(rank_dir: &Path) -> bool {
     match File::open(rank_dir.join(record::LOCK)) {
         Ok(lock) => flock(&lock, FlockOperation::NonBlockingLockShared).is_err(),
         Err(error) => !is_gone(&error),
@@ -340,12 +340,12 @@ pub fn is_held(rank_dir: &Path) -> bool {
 
 /// How a rank ended; `None` = no exit record. A damaged record does not say how the rank ended, but once the lock is
 /// free it did end: it counts as vanished.
-pub fn ended(rank_dir: &Path) -> io::Result<Option<Rank>> {
-    match Ended::read(rank_dir) {
-        Ok(ended) => Ok(ended.map(|ended| Rank::Ended(ended.outcome))),
-        Err(error) if is_damaged(&error) && !is_held(rank_dir) => {
+pub fn ended(rank_dir: &Path) -> io::Result<Option<RankState>> {
+    match ExitRecord::read(rank_dir) {
+        Ok(ended) => Ok(ended.map(|ended| RankState::Ended(ended.outcome))),
+        Err(error) if is_damaged(&error) && !is_lock_held(rank_dir) => {
             tracing::error!(dir = %rank_dir.display(), %error, "the exit record is damaged: how this rank ended is lost");
-            Ok(Some(Rank::Vanished))
+            Ok(Some(RankState::Vanished))
         }
         Err(error) => Err(error),
     }
@@ -365,7 +365,7 @@ mod tests {
     use nix::unistd::{getegid, geteuid};
 
     use super::*;
-    use crate::shim::control::Control;
+    use crate::shim::control::ControlPage;
 
     #[test]
     fn no_file_that_is_written_in_place_equals_that_of_another_rank() {
@@ -375,7 +375,7 @@ mod tests {
         let mut contents = Vec::new();
         for rank in 0..2 {
             let (dir, _lock) = attempts.make_rank(1, rank, None).unwrap();
-            Control::create(&dir.join(record::CONTROL), 7, true).unwrap();
+            ControlPage::create(&dir.join(record::CONTROL), 7, true).unwrap();
             contents.extend(fs::read_dir(dir).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap()));
         }
         contents.retain(|bytes| !bytes.is_empty());
@@ -390,7 +390,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
         for token in 1..=2 {
-            attempts.make(token, &Kept::of(&DesiredLease::default(), 0, true, "", Containment::Weak), None).unwrap();
+            attempts.make(token, &AttemptRecord::new(&DesiredLease::default(), 0, true, "", Containment::Weak), None).unwrap();
         }
         fs::write(attempts.dir(2).join(PART), "").unwrap();
         fs::create_dir_all(attempts.work(3)).unwrap();
@@ -404,9 +404,9 @@ mod tests {
             r#"{"job_id":7,"first_rank":2,"ranks":1,"gpus":["g"],"ttl_ms":3,"grace_ms":4,"open":true,"port":5,"#,
             r#""cpus":[6],"boot":"b","containment":"Weak","user":"ann"}"#
         );
-        let kept: Kept = serde_json::from_str(text).unwrap();
+        let kept: AttemptRecord = serde_json::from_str(text).unwrap();
         let devices = Default::default();
-        assert_eq!(kept.live, Live { job_id: 7, first_rank: 2, ranks: 1, gpus: vec!["g".into()], devices });
+        assert_eq!(kept.live, FenceEntry { job_id: 7, first_rank: 2, ranks: 1, gpus: vec!["g".into()], devices });
         assert_eq!(serde_json::to_string(&kept).unwrap(), text);
     }
 
@@ -422,8 +422,8 @@ mod tests {
         assert_eq!(fs::metadata(&pass).unwrap().permissions().mode() & 0o777, 0o400);
         assert!(fs::read_to_string(pass).unwrap() == "ares-p-1\n" && !attempts.may_run(1));
         let (dir, _lock) = attempts.make_rank(1, 0, Some(&owner)).unwrap();
-        Control::create(&dir.join(record::CONTROL), 0, false).unwrap();
-        replace(&dir.join(record::GO), b"A=b", false).unwrap();
+        ControlPage::create(&dir.join(record::CONTROL), 0, false).unwrap();
+        write_atomically(&dir.join(record::GO), b"A=b", false).unwrap();
         let files: Vec<_> = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap()).collect();
         assert!(files.len() >= 5, "{files:?}");
         for file in files {
@@ -436,7 +436,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(root.path()).unwrap();
         let [old, older, new, other] = ["a", "b", "c", "d"].map(|digit| digit.repeat(32).parse::<Ca>().unwrap());
-        let found = |named| present_ca(&attempts.dir(1), named);
+        let found = |named| read_current_ca(&attempts.dir(1), named);
         assert_eq!(found(old), old);
         attempts.name_ca(new, &[older.to_string(), old.to_string()]).unwrap();
         assert_eq!([older, old, new, other].map(found), [new, new, new, other]);
@@ -452,7 +452,7 @@ mod tests {
             let dir = attempts.rank_dir(1, rank);
             let reader = thread::spawn(move || {
                 while !dir.exists() {}
-                is_held(&dir)
+                is_lock_held(&dir)
             });
             let _made = attempts.make_rank(1, rank, None).unwrap();
             assert!(reader.join().unwrap(), "rank {rank} seems to have ended");

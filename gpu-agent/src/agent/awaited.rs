@@ -13,12 +13,12 @@ use crate::shim::contain::descendants;
 use crate::shim::record::{PROC, is_gone};
 
 /// POLLIN and POLLRDNORM, as poll(2) and epoll(7) use them.
-const TO_READ: u64 = 0x41;
+const READ_EVENTS: u64 = 0x41;
 /// Bytes read at most of a process's poll or select arguments.
-const MOST: u64 = 64 << 10;
+const MAX_ARGUMENT_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
+enum WaitState {
     No,
     /// The process has the pipe open, but its system call can't be seen.
     Unknown,
@@ -27,16 +27,16 @@ enum Answer {
 
 /// A process below `shim` that waits to read the pipe with this inode, or may do so where its system call can't be
 /// seen.
-pub fn reader(shim: i32, pipe: u64) -> Option<i32> {
-    descendants(shim).into_iter().find(|pid| waits(*pid, pipe))
+pub fn find_reader(shim: i32, pipe: u64) -> Option<i32> {
+    descendants(shim).into_iter().find(|pid| is_waiting_to_read(*pid, pipe))
 }
 
 /// Whether this process waits to read the pipe, or may do so.
-pub fn waits(pid: i32, pipe: u64) -> bool {
-    process(&Path::new(PROC).join(pid.to_string()), pipe) != Answer::No
+pub fn is_waiting_to_read(pid: i32, pipe: u64) -> bool {
+    process(&Path::new(PROC).join(pid.to_string()), pipe) != WaitState::No
 }
 
-fn process(proc: &Path, pipe: u64) -> Answer {
+fn process(proc: &Path, pipe: u64) -> WaitState {
     let name = format!("pipe:[{pipe}]");
     let entries = match fs::read_dir(proc.join("fd")) {
         Ok(entries) => entries.flatten(),
@@ -46,41 +46,41 @@ fn process(proc: &Path, pipe: u64) -> Answer {
     let numbers = entries.filter(|entry| is_it(&entry.path()));
     let fds: BTreeSet<u64> = numbers.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
     if fds.is_empty() {
-        return Answer::No;
+        return WaitState::No;
     }
     let threads = fs::read_dir(proc.join("task")).into_iter().flatten().flatten();
-    threads.map(|thread| self::thread(proc, &thread.path(), &fds)).max().unwrap_or(Answer::No)
+    threads.map(|thread| self::thread(proc, &thread.path(), &fds)).max().unwrap_or(WaitState::No)
 }
 
-fn unseen(error: &io::Error) -> Answer {
-    if is_gone(error) { Answer::No } else { Answer::Unknown }
+fn unseen(error: &io::Error) -> WaitState {
+    if is_gone(error) { WaitState::No } else { WaitState::Unknown }
 }
 
-fn thread(proc: &Path, thread: &Path, fds: &BTreeSet<u64>) -> Answer {
+fn thread(proc: &Path, thread: &Path, fds: &BTreeSet<u64>) -> WaitState {
     match fs::read_to_string(thread.join("syscall")) {
         Ok(text) => call(proc, &text, fds),
-        Err(error) if is_gone(&error) && !thread.exists() => Answer::No,
+        Err(error) if is_gone(&error) && !thread.exists() => WaitState::No,
         Err(_) => by_name(&fs::read_to_string(thread.join("wchan")).unwrap_or_default()),
     }
 }
 
 /// Judges by the kernel function in which the thread sleeps; not every kernel reports it.
-fn by_name(function: &str) -> Answer {
+fn by_name(function: &str) -> WaitState {
     match function {
-        name if name.contains("pipe_read") => Answer::Yes,
-        "" | "0" => Answer::Unknown,
-        name if name.contains("poll") || name.contains("select") => Answer::Unknown,
-        _ => Answer::No,
+        name if name.contains("pipe_read") => WaitState::Yes,
+        "" | "0" => WaitState::Unknown,
+        name if name.contains("poll") || name.contains("select") => WaitState::Unknown,
+        _ => WaitState::No,
     }
 }
 
 /// `text`: the system call's number and arguments in hex, or `running`.
-fn call(proc: &Path, text: &str, fds: &BTreeSet<u64>) -> Answer {
+fn call(proc: &Path, text: &str, fds: &BTreeSet<u64>) -> WaitState {
     let mut words = text.split_ascii_whitespace();
-    let Some(number) = words.next().and_then(|word| word.parse::<libc::c_long>().ok()) else { return Answer::No };
+    let Some(number) = words.next().and_then(|word| word.parse::<libc::c_long>().ok()) else { return WaitState::No };
     let args: Vec<u64> = words.filter_map(|word| u64::from_str_radix(word.trim_start_matches("0x"), 16).ok()).collect();
-    let [first, second, ..] = args[..] else { return Answer::No };
-    let answer = |is: bool| if is { Answer::Yes } else { Answer::No };
+    let [first, second, ..] = args[..] else { return WaitState::No };
+    let answer = |is: bool| if is { WaitState::Yes } else { WaitState::No };
     #[cfg(target_arch = "x86_64")]
     let number = match number {
         libc::SYS_poll => libc::SYS_ppoll,
@@ -94,15 +94,15 @@ fn call(proc: &Path, text: &str, fds: &BTreeSet<u64>) -> Answer {
         }
         libc::SYS_ppoll => match memory(proc, first, second.saturating_mul(8)) {
             Some(asked) => answer(asked.chunks_exact(8).any(|one| is_polled(one, fds))),
-            None => Answer::Unknown,
+            None => WaitState::Unknown,
         },
-        libc::SYS_pselect6 if second == 0 => Answer::No,
+        libc::SYS_pselect6 if second == 0 => WaitState::No,
         libc::SYS_pselect6 => match memory(proc, second, first.div_ceil(64) * 8) {
             Some(set) => answer(
                 fds.iter()
                     .any(|fd| *fd < first && set.get((*fd / 8) as usize).is_some_and(|byte| byte >> (fd % 8) & 1 == 1)),
             ),
-            None => Answer::Unknown,
+            None => WaitState::Unknown,
         },
         libc::SYS_epoll_pwait | libc::SYS_epoll_pwait2 => {
             match fs::read_to_string(proc.join(format!("fdinfo/{first}"))) {
@@ -110,8 +110,8 @@ fn call(proc: &Path, text: &str, fds: &BTreeSet<u64>) -> Answer {
                 Err(error) => unseen(&error),
             }
         }
-        libc::SYS_io_uring_enter => Answer::Unknown,
-        _ => Answer::No,
+        libc::SYS_io_uring_enter => WaitState::Unknown,
+        _ => WaitState::No,
     }
 }
 
@@ -119,7 +119,7 @@ fn call(proc: &Path, text: &str, fds: &BTreeSet<u64>) -> Answer {
 fn is_polled(one: &[u8], fds: &BTreeSet<u64>) -> bool {
     let fd = i32::from_ne_bytes([one[0], one[1], one[2], one[3]]);
     let events = u64::from(u16::from_ne_bytes([one[4], one[5]]));
-    u64::try_from(fd).is_ok_and(|fd| fds.contains(&fd)) && events & TO_READ != 0
+    u64::try_from(fd).is_ok_and(|fd| fds.contains(&fd)) && events & READ_EVENTS != 0
 }
 
 /// A line of /proc/PID/fdinfo, such as `tfd: 0 events: 19 data: ...`.
@@ -127,11 +127,11 @@ fn is_in_epoll(line: &str, fds: &BTreeSet<u64>) -> bool {
     let words: Vec<&str> = line.split_ascii_whitespace().collect();
     let ["tfd:", fd, "events:", events, ..] = words[..] else { return false };
     let events = u64::from_str_radix(events, 16).unwrap_or(0);
-    fd.parse().is_ok_and(|fd| fds.contains(&fd)) && events & TO_READ != 0
+    fd.parse().is_ok_and(|fd| fds.contains(&fd)) && events & READ_EVENTS != 0
 }
 
 fn memory(proc: &Path, at: u64, length: u64) -> Option<Vec<u8>> {
-    let mut bytes = vec![0; length.min(MOST) as usize];
+    let mut bytes = vec![0; length.min(MAX_ARGUMENT_BYTES) as usize];
     File::open(proc.join("mem")).ok()?.read_exact_at(&mut bytes, at).ok()?;
     Some(bytes)
 }
@@ -179,12 +179,12 @@ mod tests {
         let at = shell.id() as i32;
         let sleeps = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "sleep\n");
         assert!(becomes(true, || descendants(at).iter().any(sleeps)));
-        assert!((0..10).all(|_| super::reader(at, pipe).is_none()), "sleep reads nothing");
+        assert!((0..10).all(|_| super::find_reader(at, pipe).is_none()), "sleep reads nothing");
         fs::write(go, "").unwrap();
-        assert!(becomes(true, || super::reader(at, pipe).is_some()), "cat does");
+        assert!(becomes(true, || super::find_reader(at, pipe).is_some()), "cat does");
         drop(writer);
         assert!(becomes(true, || descendants(at).iter().any(sleeps)));
-        assert!(super::reader(at, pipe).is_none());
+        assert!(super::find_reader(at, pipe).is_none());
         for pid in descendants(at) {
             let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
         }
@@ -197,9 +197,9 @@ mod tests {
         let polls = |flags: PollFlags| {
             let (reader, writer, pipe) = pipe();
             let polling = thread::spawn(move || poll(&mut [PollFd::new(&reader, flags)], None).unwrap());
-            let seen = becomes(flags == PollFlags::IN, || process(own, pipe) == Answer::Yes);
+            let seen = becomes(flags == PollFlags::IN, || process(own, pipe) == WaitState::Yes);
             thread::sleep(Duration::from_millis(20));
-            let still = process(own, pipe) == Answer::Yes;
+            let still = process(own, pipe) == WaitState::Yes;
             drop(writer);
             polling.join().unwrap();
             (seen, still)
@@ -210,12 +210,12 @@ mod tests {
         let (reader, writer, pipe) = pipe();
         let set = epoll::create(epoll::CreateFlags::CLOEXEC).unwrap();
         epoll::add(&set, reader.as_fd(), epoll::EventData::new_u64(1), epoll::EventFlags::IN).unwrap();
-        assert_eq!(process(own, pipe), Answer::No);
+        assert_eq!(process(own, pipe), WaitState::No);
         let waiting = thread::spawn(move || {
             let mut events = [epoll::Event { flags: epoll::EventFlags::empty(), data: epoll::EventData::new_u64(0) }];
             epoll::wait(&set, &mut events[..], None).unwrap();
         });
-        assert!(becomes(true, || process(own, pipe) == Answer::Yes));
+        assert!(becomes(true, || process(own, pipe) == WaitState::Yes));
         drop(writer);
         waiting.join().unwrap();
     }
@@ -225,13 +225,13 @@ mod tests {
         let fds = BTreeSet::from([0, 5]);
         let call = |text: &str| call(Path::new("/proc/0"), text, &fds);
         let read = |fd: u32| format!("{} {fd:#x} 0x7f 0x1000 0x0 0x0 0x0 0x7ffd 0x7f01\n", libc::SYS_read);
-        assert_eq!((call(&read(5)), call(&read(4))), (Answer::Yes, Answer::No));
-        assert_eq!((call("running\n"), call("-1 0x7ffd 0x7f01\n")), (Answer::No, Answer::No));
+        assert_eq!((call(&read(5)), call(&read(4))), (WaitState::Yes, WaitState::No));
+        assert_eq!((call("running\n"), call("-1 0x7ffd 0x7f01\n")), (WaitState::No, WaitState::No));
         assert!(is_in_epoll("tfd:        5 events:       19 data:                5  pos:0 ino:1 sdev:d", &fds));
         assert!(!is_in_epoll("tfd:        5 events:        4 data:                5  pos:0 ino:1 sdev:d", &fds));
         assert_eq!(
             [by_name("anon_pipe_read"), by_name("0"), by_name("do_wait")],
-            [Answer::Yes, Answer::Unknown, Answer::No]
+            [WaitState::Yes, WaitState::Unknown, WaitState::No]
         );
     }
 }

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 use crate::shim::record::User;
 
 /// Threads that look at a time. All of them may wait for a file system that never answers.
-const THREADS: usize = 64;
+const MAX_THREADS: usize = 64;
 
-pub enum Answer<T> {
+pub enum ProbeResult<T> {
     Found(T),
     /// The file system does not answer.
     Silent,
@@ -23,7 +23,7 @@ pub enum Answer<T> {
     Unasked,
 }
 
-impl<T> Answer<T> {
+impl<T> ProbeResult<T> {
     pub fn found(self) -> Option<T> {
         match self {
             Self::Found(found) => Some(found),
@@ -33,9 +33,9 @@ impl<T> Answer<T> {
 }
 
 /// What `look` finds. `patience`: how long it may take.
-pub async fn ask<T: Send + 'static>(patience: Duration, look: impl FnOnce() -> T + Send + 'static) -> Answer<T> {
-    static FREE: Semaphore = Semaphore::const_new(THREADS);
-    let Ok(Ok(permit)) = timeout(patience, FREE.acquire()).await else { return Answer::Unasked };
+pub async fn run_probe<T: Send + 'static>(patience: Duration, look: impl FnOnce() -> T + Send + 'static) -> ProbeResult<T> {
+    static FREE: Semaphore = Semaphore::const_new(MAX_THREADS);
+    let Ok(Ok(permit)) = timeout(patience, FREE.acquire()).await else { return ProbeResult::Unasked };
     let (tell, answer) = oneshot::channel();
     let thread = std::thread::Builder::new().name("bystander".to_owned()).spawn(move || {
         let found = look();
@@ -43,11 +43,11 @@ pub async fn ask<T: Send + 'static>(patience: Duration, look: impl FnOnce() -> T
         let _ = tell.send(found);
     });
     if thread.is_err() {
-        return Answer::Unasked;
+        return ProbeResult::Unasked;
     }
     match timeout(patience, answer).await {
-        Ok(Ok(found)) => Answer::Found(found),
-        _ => Answer::Silent,
+        Ok(Ok(found)) => ProbeResult::Found(found),
+        _ => ProbeResult::Silent,
     }
 }
 
@@ -63,7 +63,7 @@ pub fn become_user(user: Option<&User>) -> rustix::io::Result<()> {
 }
 
 /// The first directory on the way to this one, itself included, that this thread may not enter.
-pub fn barrier(dir: &Path) -> Option<&Path> {
+pub fn first_inaccessible_dir(dir: &Path) -> Option<&Path> {
     let mut way: Vec<&Path> = dir.ancestors().collect();
     way.reverse();
     way.into_iter().find(|dir| matches!(stat(dir.join(".")), Err(Errno::ACCESS)))
@@ -93,8 +93,8 @@ mod tests {
         for (mode, wanted) in [(0o700, Some(closed.clone())), (0o711, None)] {
             fs::set_permissions(&closed, Permissions::from_mode(mode)).unwrap();
             let (user, dir) = (user.clone(), dir.clone());
-            let found = ask(Duration::from_secs(20), move || {
-                crate::user_rights::with_rights_of(Some(&user), || barrier(&dir).map(Path::to_owned)).unwrap()
+            let found = run_probe(Duration::from_secs(20), move || {
+                crate::user_rights::as_user(Some(&user), || first_inaccessible_dir(&dir).map(Path::to_owned)).unwrap()
             });
             assert_eq!(found.await.found().unwrap(), wanted, "{mode:o}");
             assert!(geteuid().is_root(), "this thread keeps its rights");
@@ -104,7 +104,7 @@ mod tests {
     #[tokio::test]
     async fn a_look_that_takes_too_long_is_given_up() {
         let forever = || std::thread::sleep(Duration::from_secs(3_600));
-        assert!(matches!(ask(Duration::from_millis(1), forever).await, Answer::Silent));
-        assert_eq!(ask(Duration::from_secs(20), || 7).await.found(), Some(7));
+        assert!(matches!(run_probe(Duration::from_millis(1), forever).await, ProbeResult::Silent));
+        assert_eq!(run_probe(Duration::from_secs(20), || 7).await.found(), Some(7));
     }
 }

@@ -12,40 +12,40 @@ use tokio::sync::Notify;
 
 use super::attempts::Attempts;
 use super::fence::keep_spare;
-use super::files::{Files, is_out_of_room};
-use super::launcher::Order;
-use super::logs::minute;
-use super::retention::{DAY_MS, Old, Why, aged, spare};
+use super::files::{IoWatchdog, is_out_of_space};
+use super::launcher::LauncherRequest;
+use super::logs::format_minute;
+use super::retention::{DAY_MS, EndedAttempt, RemovalReason, expired, evictable};
 use super::tree::{self, Usage};
-use super::writer::Writer;
+use super::writer::OwnerStamp;
 use super::{Error, journals};
 use crate::clock::{boot_ms, wall_ms};
-use crate::shim::space::{Lack, Space};
+use crate::shim::space::{Shortage, DiskSpace};
 
 /// Time between two checks of the disk.
-const EVERY: Duration = Duration::from_secs(10);
+const GC_INTERVAL: Duration = Duration::from_secs(10);
 /// How long after its end an attempt that left nothing keeps its directory.
 const PACK_AFTER_MS: u64 = 5 * 60 * 1_000;
 /// Most time spent on packing in one check.
-const PACK_BUDGET: Duration = Duration::from_secs(3);
+const PACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes below which a job is not named as the one that filled the disk.
-const WORTH: u64 = 1 << 20;
+const MIN_CULPRIT_BYTES: u64 = 1 << 20;
 /// Longest path in a reason, in bytes; a whole reason has room for 512.
-const PATH_BYTES: usize = 200;
+const MAX_PATH_BYTES: usize = 200;
 
 /// What a full disk lacks, and the subscriber to changes. Clones share it.
 #[derive(Clone)]
-pub struct Disk {
-    lacks: Arc<Mutex<Option<Lack>>>,
+pub struct DiskStatus {
+    lacks: Arc<Mutex<Option<Shortage>>>,
     /// A sentence that names the job that holds most of it; empty = not known.
     holder: Arc<Mutex<String>>,
     changed: Arc<Mutex<Option<Arc<Notify>>>>,
 }
 
-impl Disk {
+impl DiskStatus {
     /// Starts with the disk's present state.
-    pub fn of(dir: &Path) -> Self {
-        let lacks = Space::at(dir).ok().and_then(|space| space.lacks(None));
+    pub fn for_dir(dir: &Path) -> Self {
+        let lacks = DiskSpace::at(dir).ok().and_then(|space| space.shortage(None));
         Self { lacks: Arc::new(Mutex::new(lacks)), holder: Arc::default(), changed: Arc::default() }
     }
 
@@ -54,15 +54,15 @@ impl Disk {
     }
 
     /// `None` = new work has room.
-    pub fn lacks(&self) -> Option<Lack> {
+    pub fn shortage(&self) -> Option<Shortage> {
         *self.lacks.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    pub fn tell(&self, changed: Arc<Notify>) {
+    pub fn subscribe(&self, changed: Arc<Notify>) {
         *self.changed.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(changed);
     }
 
-    fn set(&self, lacks: Option<Lack>) {
+    fn set(&self, lacks: Option<Shortage>) {
         let before = std::mem::replace(&mut *self.lacks.lock().unwrap_or_else(|poisoned| poisoned.into_inner()), lacks);
         if before != lacks
             && let Some(changed) = &*self.changed.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
@@ -72,19 +72,19 @@ impl Disk {
     }
 }
 
-pub struct Caretaker {
+pub struct DiskGc {
     pub dir: PathBuf,
     pub boot: String,
     pub attempts: Attempts,
     pub keep: Duration,
-    pub disk: Disk,
+    pub disk: DiskStatus,
     /// Orders to the launcher, which writes the fence file.
-    pub orders: Sender<Order>,
-    files: Files,
-    old: BTreeMap<u64, Old>,
+    pub orders: Sender<LauncherRequest>,
+    files: IoWatchdog,
+    old: BTreeMap<u64, EndedAttempt>,
     /// Ended attempts that have not been considered for packing: the time of the end, and the token.
     to_pack: BTreeSet<(u64, u64)>,
-    writer: Writer,
+    writer: OwnerStamp,
     /// Whether this agent has written its own record into the directory.
     noted: bool,
     /// The attempt last reported as holding most of a full disk, and whether it had ended.
@@ -93,7 +93,7 @@ pub struct Caretaker {
 
 /// The sentence on the job that holds most of the disk. `bytes`: all that its attempt holds; `work`: the part in its
 /// work directory. `stays_ms`: until when the files are kept; `None` = the job runs.
-fn told_holder(
+fn describe_largest_user(
     dir: &Path,
     (free, bytes, work): (u64, u64, u64),
     (job, user): (u64, &str),
@@ -106,12 +106,12 @@ fn told_holder(
     match stays_ms {
         None => format!("{told}, which runs: ares cancel {job} ends it"),
         // A truncated path could name another directory, and the user is told to remove it.
-        Some(at) if path.as_os_str().len() + of_user.len() > PATH_BYTES => {
-            format!("{told}, which has ended, and stay until {}", minute(at))
+        Some(at) if path.as_os_str().len() + of_user.len() > MAX_PATH_BYTES => {
+            format!("{told}, which has ended, and stay until {}", format_minute(at))
         }
         Some(at) => format!(
             "{told}, which has ended, and stay until {}. To free them now, type on that machine: {remove} {}",
-            minute(at),
+            format_minute(at),
             path.display()
         ),
     }
@@ -125,19 +125,19 @@ fn size(bytes: u64) -> String {
     }
 }
 
-impl Caretaker {
+impl DiskGc {
     /// `writer`: this machine in its present boot.
     pub fn new(
         dir: &Path,
-        mut writer: Writer,
+        mut writer: OwnerStamp,
         attempts: Attempts,
         keep: Duration,
-        disk: Disk,
-        orders: Sender<Order>,
-        files: Files,
+        disk: DiskStatus,
+        orders: Sender<LauncherRequest>,
+        files: IoWatchdog,
     ) -> Self {
         let boot = writer.steady.boot.clone();
-        if let Some(known) = Writer::read(dir) {
+        if let Some(known) = OwnerStamp::read(dir) {
             writer.steady = known.steady;
         }
         Self {
@@ -158,7 +158,7 @@ impl Caretaker {
 
     /// Runs until the launcher, which reports ended attempts, is gone.
     pub fn run(mut self, ended: Receiver<Vec<u64>>) {
-        let every = EVERY.min(self.keep).max(Duration::from_millis(50));
+        let every = GC_INTERVAL.min(self.keep).max(Duration::from_millis(50));
         let mut looked: Option<Instant> = None;
         loop {
             let wait = looked.map_or(Duration::ZERO, |at| every.saturating_sub(at.elapsed()));
@@ -179,7 +179,7 @@ impl Caretaker {
 
     /// Registers an ended attempt for removal. An attempt that was never started has no directory.
     fn learn(&mut self, token: u64) {
-        match self.attempts.old(token) {
+        match self.attempts.retention_info(token) {
             Ok(old) => {
                 self.old.insert(token, old);
                 self.to_pack.insert((old.ended_ms, token));
@@ -192,19 +192,19 @@ impl Caretaker {
     fn look(&mut self) {
         let now = wall_ms();
         let keep_ms = u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX);
-        let steady_ms = self.writer.steady.look(&self.boot, boot_ms(), now);
+        let steady_ms = self.writer.steady.observe(&self.boot, boot_ms(), now);
         let under_way = self.files.begin("noting the clock", &self.dir);
         // Two machines that started on this directory at the same time find each other here. The one with the lower
         // boot id stays.
-        if let Some(other) = Writer::read(&self.dir).filter(|found| self.noted && found.steady.boot < self.boot) {
-            let _ = self.orders.send(Order::Leave(Error::Shared(other.to_string())));
+        if let Some(other) = OwnerStamp::read(&self.dir).filter(|found| self.noted && found.steady.boot < self.boot) {
+            let _ = self.orders.send(LauncherRequest::Leave(Error::Shared(other.to_string())));
             return;
         }
         let noted = self.writer.write(&self.dir);
         drop(under_way);
         self.noted |= noted.is_ok();
-        self.files.wrote(&noted);
-        if self.files.refuses().is_some() {
+        self.files.record_write(&noted);
+        if self.files.write_error().is_some() {
             return;
         }
         if let Err(error) = journals::remove_settled(&self.attempts, |token| self.old.contains_key(&token)) {
@@ -213,29 +213,29 @@ impl Caretaker {
         if steady_ms >= keep_ms.min(DAY_MS)
             && let Some(running) = self.running()
         {
-            self.remove(aged(&self.old, &running, now, keep_ms), now, Why::Age);
+            self.remove(expired(&self.old, &running, now, keep_ms), now, RemovalReason::Age);
             if let Some(space) = self.space()
                 && let Some(bytes) = space.to_free()
             {
                 let enough = self.enough(Usage { bytes, inodes: space.inodes_to_free() }, &running, now, keep_ms);
-                self.remove(enough, now, Why::Disk);
+                self.remove(enough, now, RemovalReason::Disk);
             }
         }
         self.pack(now);
         if let Some(space) = self.space() {
-            let before = self.disk.lacks();
-            let lacks = space.lacks(before);
+            let before = self.disk.shortage();
+            let lacks = space.shortage(before);
             match lacks {
                 Some(lack) if lacks != before => {
-                    let Space { free, free_files, .. } = space;
-                    tracing::error!(dir = %self.dir.display(), free, free_files, "the disk {}: no new work is taken", lack.told());
+                    let DiskSpace { free, free_files, .. } = space;
+                    tracing::error!(dir = %self.dir.display(), free, free_files, "the disk {}: no new work is taken", lack.description());
                 }
                 None if before.is_some() => {
                     tracing::info!(dir = %self.dir.display(), free = space.free, "there is room on the disk again");
                 }
                 _ => {}
             }
-            if lacks == Some(Lack::Room) {
+            if lacks == Some(Shortage::Room) {
                 self.find_holder(space.free);
             }
             self.disk.set(lacks);
@@ -253,10 +253,10 @@ impl Caretaker {
         }
         let Ok(occupied) = self.attempts.occupied() else { return };
         let began = Instant::now();
-        for (ended_ms, token) in due.into_iter().take_while(|_| began.elapsed() < PACK_BUDGET) {
+        for (ended_ms, token) in due.into_iter().take_while(|_| began.elapsed() < PACK_TIMEOUT) {
             if !occupied.contains(&token) {
                 match self.attempts.pack(token) {
-                    Err(error) if is_out_of_room(&error) => return,
+                    Err(error) if is_out_of_space(&error) => return,
                     Err(error) => tracing::warn!(token, %error, "an attempt was not packed, and keeps its directory"),
                     Ok(()) => {}
                 }
@@ -269,12 +269,12 @@ impl Caretaker {
     /// Jobs with an attempt on this machine that has not ended; `None` = the launcher is gone.
     fn running(&self) -> Option<BTreeSet<u64>> {
         let (tell, answer) = channel();
-        self.orders.send(Order::TellJobs(tell)).ok()?;
+        self.orders.send(LauncherRequest::TellJobs(tell)).ok()?;
         answer.recv().ok()
     }
 
-    fn space(&self) -> Option<Space> {
-        Space::at(&self.dir).inspect_err(|error| tracing::warn!(%error, "the agent's disk can't be looked at")).ok()
+    fn space(&self) -> Option<DiskSpace> {
+        DiskSpace::at(&self.dir).inspect_err(|error| tracing::warn!(%error, "the agent's disk can't be looked at")).ok()
     }
 
     /// Finds the job that holds most of the disk, and tells its user or an operator how to free the space at once.
@@ -293,17 +293,17 @@ impl Caretaker {
         let bytes = self.attempts.usage(token).bytes;
         let is_over = self.old.contains_key(&token);
         self.old.entry(token).and_modify(|old| old.bytes = Some(bytes));
-        let Some(old) = self.attempts.old(token).ok().filter(|_| bytes >= WORTH) else { return };
+        let Some(old) = self.attempts.retention_info(token).ok().filter(|_| bytes >= MIN_CULPRIT_BYTES) else { return };
         if self.told == Some((token, is_over)) {
             return;
         }
         self.told = Some((token, is_over));
         let stays_ms =
             old.ended_ms.saturating_add(u64::try_from(self.keep.as_millis()).unwrap_or(u64::MAX).min(DAY_MS));
-        let holder = told_holder(
+        let holder = describe_largest_user(
             &self.attempts.dir(token),
             (free, bytes, self.attempts.work_bytes(token)),
-            (old.job_id, &self.attempts.kept(token).map(|kept| kept.user).unwrap_or_default()),
+            (old.job_id, &self.attempts.read_record(token).map(|kept| kept.user).unwrap_or_default()),
             is_over.then_some(stays_ms),
         );
         *self.disk.holder.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = holder;
@@ -311,12 +311,12 @@ impl Caretaker {
 
     /// The first attempts that may be removed, as many as together hold what is `missing`.
     fn enough(&mut self, mut missing: Usage, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
-        for token in spare(&self.old, running, now, keep_ms) {
+        for token in evictable(&self.old, running, now, keep_ms) {
             if let Some(old) = self.old.get_mut(&token).filter(|old| old.bytes.is_none()) {
                 old.bytes = Some(self.attempts.usage(token).bytes);
             }
         }
-        let mut enough = spare(&self.old, running, now, keep_ms);
+        let mut enough = evictable(&self.old, running, now, keep_ms);
         enough.retain(|token| {
             let wanted = missing.bytes > 0 || missing.inodes > 0;
             missing.bytes = missing.bytes.saturating_sub(self.old[token].bytes.unwrap_or(0));
@@ -331,12 +331,12 @@ impl Caretaker {
     /// Whether the fence file on disk now bars all attempts up to `floor`.
     fn raise(&self, floor: u64) -> bool {
         let (done, answer) = channel();
-        self.orders.send(Order::Raise { floor, done }).is_ok() && answer.recv() == Ok(true)
+        self.orders.send(LauncherRequest::Raise { floor, done }).is_ok() && answer.recv() == Ok(true)
     }
 
     /// If the disk is full (true), removes these attempts' work directories. Their records still bar a second start.
     fn make_room_for_fence(&self, tokens: &[u64]) -> bool {
-        let is_full = self.space().is_some_and(|space| space.lacks(None).is_some());
+        let is_full = self.space().is_some_and(|space| space.shortage(None).is_some());
         if is_full {
             for token in tokens {
                 // An error recurs, and is logged, when the attempt is removed.
@@ -347,7 +347,7 @@ impl Caretaker {
     }
 
     /// Removes old attempts. The fence file is raised first, so that none of them can start again.
-    fn remove(&mut self, tokens: Vec<u64>, now: u64, why: Why) {
+    fn remove(&mut self, tokens: Vec<u64>, now: u64, why: RemovalReason) {
         let Some(floor) = tokens.iter().max().copied() else { return };
         let is_raised = self.raise(floor) || (self.make_room_for_fence(&tokens) && self.raise(floor));
         if !is_raised {
@@ -375,7 +375,7 @@ mod tests {
     #[test]
     fn a_full_disk_names_the_job_that_filled_it_and_what_frees_it() {
         let told =
-            |dir: &str, work, stays_ms| told_holder(Path::new(dir), (1 << 20, 138 << 20, work), (17, "ann"), stays_ms);
+            |dir: &str, work, stays_ms| describe_largest_user(Path::new(dir), (1 << 20, 138 << 20, work), (17, "ann"), stays_ms);
         assert_eq!(
             told("/d/attempts/9", 0, Some(0)),
             "1 MiB free; 138 MiB are output of job 17 of user ann, which has ended, and stay until 1970-01-01 at 00:00 UTC. To free them now, type \

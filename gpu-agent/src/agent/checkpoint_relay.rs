@@ -10,13 +10,13 @@ use proto::{Client, Error, reason, v1};
 use tokio::runtime::Handle;
 
 use super::attempts::Attempts;
-use super::session::Troubles;
+use super::session::LogThrottle;
 use crate::checkpoint_log::{Checkpoint, CheckpointLog, Response};
 use crate::shim::record::sync_dir;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Refusals of the checkpoint itself. Any other error is retried.
-const FINAL: [reason::Reason; 4] =
+const PERMANENT_ERRORS: [reason::Reason; 4] =
     [reason::TOKEN_STALE, reason::INVALID_SPEC, reason::NOT_OWNER, reason::REQUEST_MISMATCH];
 
 #[derive(Default)]
@@ -36,12 +36,12 @@ pub struct CheckpointRelay {
     /// The runtime for file operations, which may hang.
     files: Handle,
     tracked: Arc<Mutex<Tracked>>,
-    troubles: Troubles,
+    troubles: LogThrottle,
 }
 
 impl CheckpointRelay {
     pub fn new(attempts: Attempts, files: Handle) -> Self {
-        Self { attempts, files, tracked: Arc::default(), troubles: Troubles::default() }
+        Self { attempts, files, tracked: Arc::default(), troubles: LogThrottle::default() }
     }
 
     /// Starts relaying for an attempt that has a directory. Blocks on the disk.
@@ -99,7 +99,7 @@ impl CheckpointRelay {
         match self.log(token).newest() {
             Ok(newest) => newest.filter(|(_, response)| response.is_none()).map(|(checkpoint, _)| checkpoint),
             Err(error) => {
-                if error.kind() != ErrorKind::NotFound && self.troubles.is_news(&error.to_string()) {
+                if error.kind() != ErrorKind::NotFound && self.troubles.should_log(&error.to_string()) {
                     tracing::warn!(token, %error, "failed to read the attempt's checkpoints");
                 }
                 None
@@ -115,7 +115,7 @@ impl CheckpointRelay {
             v1::RecordCheckpointRequest { request_id, token, path: checkpoint.path.clone(), step: checkpoint.step };
         let response = match client.record_checkpoint(request).await {
             Ok(_) => Response::Replicated,
-            Err(Error::Refused { reason, message, .. }) if FINAL.iter().any(|it| it.name == reason) => {
+            Err(Error::Refused { reason, message, .. }) if PERMANENT_ERRORS.iter().any(|it| it.name == reason) => {
                 Response::Refused { reason, message }
             }
             // After a restore. The registration must go first, and the node's history has the checkpoint.
@@ -134,7 +134,7 @@ impl CheckpointRelay {
     }
 
     fn log(&self, token: u64) -> CheckpointLog {
-        CheckpointLog::of(&self.attempts.dir(token))
+        CheckpointLog::in_dir(&self.attempts.dir(token))
     }
 
     fn tracked(&self) -> MutexGuard<'_, Tracked> {

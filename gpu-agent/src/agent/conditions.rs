@@ -10,26 +10,26 @@ use tokio::sync::Notify;
 
 use super::health::{DRIVER_ASKS, DRIVER_HANGS, NO_FABRIC, NVLINK_DOWN, REMAP_PENDING, SLOWED};
 use crate::discovery::vitals::{Load, Reading, Vitals};
-use crate::discovery::xid::{self, Judgement, Step};
+use crate::discovery::xid::{self, Diagnosis, Remedy};
 use crate::discovery::{BackendError, Fault, GpuBackend, HealthEvent};
 
 /// Time between two looks.
-pub const EVERY: Duration = Duration::from_secs(10);
+pub const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Looks in a row that find a GPU slowed down before it counts, and that don't before it counts no more: it cools down as soon
 /// as its job has ended.
-const SLOW: u32 = 6;
-const CALM: u32 = 60;
+const THROTTLED_SAMPLES: u32 = 6;
+const RECOVERY_SAMPLES: u32 = 60;
 /// Looks whose new memory errors were told already, by an error of the driver.
-const TOLD: u32 = 2;
+const XID_DEDUP_SAMPLES: u32 = 2;
 
 /// Clones share the state.
 #[derive(Clone, Default)]
-pub struct Conditions(Arc<Mutex<State>>);
+pub struct GpuMonitor(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     /// By UUID.
-    gpus: BTreeMap<String, Known>,
+    gpus: BTreeMap<String, GpuCondition>,
     /// By UUID, of each look since they were taken.
     loads: Vec<(String, Load)>,
     faults: Vec<HealthEvent>,
@@ -37,7 +37,7 @@ struct State {
 }
 
 #[derive(Default)]
-struct Known {
+struct GpuCondition {
     vitals: Vitals,
     most_nvlinks: u32,
     slow: u32,
@@ -50,19 +50,19 @@ struct Known {
     idle: Option<(Instant, Instant)>,
 }
 
-impl Conditions {
+impl GpuMonitor {
     /// Looks again and again, for as long as the agent lives. `changed` is notified after each look.
     pub async fn watch(self, backend: Arc<dyn GpuBackend>, every: Duration, changed: Arc<Notify>) {
         loop {
             tokio::time::sleep(every).await;
             let looking = Arc::clone(&backend);
             let Ok(read) = tokio::task::spawn_blocking(move || looking.vitals()).await else { return };
-            self.see(read);
+            self.observe(read);
             changed.notify_one();
         }
     }
 
-    pub fn see(&self, read: Result<Vec<Reading>, BackendError>) {
+    pub fn observe(&self, read: Result<Vec<Reading>, BackendError>) {
         let mut state = self.lock();
         let State { gpus, loads, faults, hangs } = &mut *state;
         *hangs = match &read {
@@ -88,19 +88,19 @@ impl Conditions {
     }
 
     /// The driver itself has just told of an error on this GPU.
-    pub fn heard(&self, gpu: &str) {
+    pub fn record_driver_error(&self, gpu: &str) {
         if let Some(known) = self.lock().gpus.get_mut(gpu) {
-            known.told = TOLD;
+            known.told = XID_DEDUP_SAMPLES;
         }
     }
 
     /// Takes the faults that were found since the last call.
-    pub fn faults(&self) -> Vec<HealthEvent> {
+    pub fn take_faults(&self) -> Vec<HealthEvent> {
         std::mem::take(&mut self.lock().faults)
     }
 
     /// Takes how much each GPU was used at each look since the last call.
-    pub fn loads(&self) -> Vec<(String, Load)> {
+    pub fn take_loads(&self) -> Vec<(String, Load)> {
         std::mem::take(&mut self.lock().loads)
     }
 
@@ -108,7 +108,7 @@ impl Conditions {
     pub fn last_loads(&self, gpus: &[v1::GpuFacts]) -> Vec<v1::GpuLoad> {
         let state = self.lock();
         let told = |(slot, gpu): (u32, &v1::GpuFacts)| {
-            let Known { vitals, idle, .. } = state.gpus.get(&gpu.uuid).filter(|known| known.is_read)?;
+            let GpuCondition { vitals, idle, .. } = state.gpus.get(&gpu.uuid).filter(|known| known.is_read)?;
             Some(v1::GpuLoad {
                 slot,
                 busy_pct: vitals.load.busy_pct,
@@ -122,7 +122,7 @@ impl Conditions {
     }
 
     /// Why this GPU gets no new job for now.
-    pub fn why(&self, gpu: &str) -> Option<String> {
+    pub fn unavailable_reason(&self, gpu: &str) -> Option<String> {
         let state = self.lock();
         let hangs =
             state.hangs.as_ref().map(|hangs| format!("{DRIVER_HANGS}: {hangs}; if that lasts, reboot the machine"));
@@ -134,36 +134,36 @@ impl Conditions {
     }
 }
 
-impl Known {
+impl GpuCondition {
     /// Takes in the newest condition, and returns what is a fault now and was none before.
-    fn see(&mut self, now: Vitals) -> Vec<Judgement> {
+    fn see(&mut self, now: Vitals) -> Vec<Diagnosis> {
         let mut faults = Vec::new();
         if now.memory_errors > self.vitals.memory_errors && self.told == 0 {
             faults.push(xid::MEMORY);
         }
         if now.remap_failed && !self.vitals.remap_failed {
-            faults.push(xid::WORN);
+            faults.push(xid::REMAP_FAILED);
         }
         self.told = self.told.saturating_sub(1);
         (self.slow, self.calm) = match now.too_hot || now.power_brake {
             true => (self.slow.saturating_add(1), 0),
             false => (0, self.calm.saturating_add(1)),
         };
-        self.is_slow = self.slow >= SLOW || self.is_slow && self.calm < CALM;
+        self.is_slow = self.slow >= THROTTLED_SAMPLES || self.is_slow && self.calm < RECOVERY_SAMPLES;
         self.most_nvlinks = self.most_nvlinks.max(now.nvlinks);
         self.vitals = now;
         faults
     }
 
     fn why(&self, gpu: &str) -> Option<String> {
-        let (now, reset) = (&self.vitals, Step::Reset.told(gpu));
+        let (now, reset) = (&self.vitals, Remedy::Reset.instruction(gpu));
         let down = self.most_nvlinks.saturating_sub(now.nvlinks);
         if now.off_fabric {
             let then = "look at nvidia-fabricmanager, which joins it to the others";
             return Some(format!("{NO_FABRIC}: it has left the NVLink fabric; {then}"));
         }
         if let Some(step) = now.asks {
-            return Some(format!("{DRIVER_ASKS}: the driver wants it to be brought back; {}", step.told(gpu)));
+            return Some(format!("{DRIVER_ASKS}: the driver wants it to be brought back; {}", step.instruction(gpu)));
         }
         if down > 0 {
             return Some(format!("{NVLINK_DOWN}: {down} of its {} NVLinks are down; {reset}", self.most_nvlinks));
@@ -185,69 +185,69 @@ mod tests {
 
     const GPU: &str = "GPU-a";
 
-    fn see(conditions: &Conditions, vitals: Vitals) -> Vec<&'static str> {
-        conditions.see(Ok(vec![Reading { gpu_uuid: GPU.into(), slot: 3, vitals }]));
-        conditions.faults().into_iter().map(|fault| fault.judgement.meaning).collect()
+    fn see(conditions: &GpuMonitor, vitals: Vitals) -> Vec<&'static str> {
+        conditions.observe(Ok(vec![Reading { gpu_uuid: GPU.into(), slot: 3, vitals }]));
+        conditions.take_faults().into_iter().map(|fault| fault.judgement.meaning).collect()
     }
 
-    fn why(conditions: &Conditions) -> String {
-        let why = conditions.why(GPU).unwrap_or_default();
+    fn why(conditions: &GpuMonitor) -> String {
+        let why = conditions.unavailable_reason(GPU).unwrap_or_default();
         why.split(':').next().unwrap_or_default().to_owned()
     }
 
     #[test]
     fn bad_memory_is_a_fault_once() {
-        let conditions = Conditions::default();
+        let conditions = GpuMonitor::default();
         let errors = |memory_errors| Vitals { memory_errors, ..Vitals::default() };
         assert_eq!(see(&conditions, errors(1)), [xid::MEMORY.meaning], "it came before this agent");
-        assert!(see(&conditions, errors(1)).is_empty() && conditions.why(GPU).is_none());
-        conditions.heard(GPU);
+        assert!(see(&conditions, errors(1)).is_empty() && conditions.unavailable_reason(GPU).is_none());
+        conditions.record_driver_error(GPU);
         assert!(see(&conditions, errors(2)).is_empty(), "its XID was told");
         see(&conditions, errors(2));
         assert_eq!(see(&conditions, errors(3)), [xid::MEMORY.meaning]);
         assert!(see(&conditions, errors(0)).is_empty(), "it was reset");
         let worn = Vitals { remap_failed: true, ..Vitals::default() };
-        assert_eq!(see(&conditions, worn), [xid::WORN.meaning]);
+        assert_eq!(see(&conditions, worn), [xid::REMAP_FAILED.meaning]);
         assert!(see(&conditions, worn).is_empty());
     }
 
     #[test]
     fn what_passes_keeps_new_jobs_away_while_it_lasts() {
-        let conditions = Conditions::default();
+        let conditions = GpuMonitor::default();
         let sound = Vitals { nvlinks: 18, ..Vitals::default() };
         for (vitals, word) in [
             (sound, ""),
             (Vitals { nvlinks: 16, ..sound }, NVLINK_DOWN),
             (Vitals { remap_pending: true, ..sound }, REMAP_PENDING),
             (Vitals { off_fabric: true, nvlinks: 0, ..sound }, NO_FABRIC),
-            (Vitals { asks: Some(Step::Reboot), ..sound }, DRIVER_ASKS),
+            (Vitals { asks: Some(Remedy::Reboot), ..sound }, DRIVER_ASKS),
             (sound, ""),
         ] {
             assert!(see(&conditions, vitals).is_empty());
             assert_eq!(why(&conditions), word);
         }
-        conditions.see(Err(BackendError::Unresponsive { call: "inventory", seconds: 30 }));
+        conditions.observe(Err(BackendError::Unresponsive { call: "inventory", seconds: 30 }));
         assert_eq!(why(&conditions), DRIVER_HANGS);
-        conditions.see(Ok(Vec::new()));
+        conditions.observe(Ok(Vec::new()));
         assert_eq!(why(&conditions), "");
     }
 
     #[test]
     fn a_gpu_that_is_hot_for_a_moment_takes_jobs() {
-        let conditions = Conditions::default();
+        let conditions = GpuMonitor::default();
         let looks = |too_hot, count: u32| {
             (0..count).for_each(|_| drop(see(&conditions, Vitals { too_hot, ..Vitals::default() })));
             why(&conditions)
         };
-        assert_eq!((looks(true, SLOW - 1).as_str(), looks(false, 1).as_str()), ("", ""));
-        assert_eq!(looks(true, SLOW), SLOWED);
-        assert_eq!(looks(false, CALM - 1), SLOWED, "without a job it is cool");
+        assert_eq!((looks(true, THROTTLED_SAMPLES - 1).as_str(), looks(false, 1).as_str()), ("", ""));
+        assert_eq!(looks(true, THROTTLED_SAMPLES), SLOWED);
+        assert_eq!(looks(false, RECOVERY_SAMPLES - 1), SLOWED, "without a job it is cool");
         assert_eq!(looks(false, 1), "");
     }
 
     #[test]
     fn a_gpu_is_idle_from_the_first_of_the_last_looks_that_found_it_so() {
-        let conditions = Conditions::default();
+        let conditions = GpuMonitor::default();
         let gpus = ["GPU-other", "GPU-a"].map(|uuid| v1::GpuFacts { uuid: uuid.into(), ..Default::default() });
         let told = |busy_pct| {
             see(&conditions, Vitals { load: Load { busy_pct, used_mib: 0 }, ..Vitals::default() });
@@ -257,7 +257,7 @@ mod tests {
         std::thread::sleep(Duration::from_millis(2));
         assert!(told(Some(0))[0].1 >= Some(2));
         assert_eq!([told(Some(1)), told(Some(0)), told(None)], [[(1, None)], [(1, Some(0))], [(1, None)]]);
-        conditions.see(Ok(Vec::new()));
+        conditions.observe(Ok(Vec::new()));
         assert_eq!(conditions.last_loads(&gpus), [], "an old reading is not told");
     }
 }

@@ -18,13 +18,13 @@ use crate::shim::record::Pid;
 
 /// Identity of a file: its inode, and its birth time where the file system records it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Mark {
+struct FileId {
     inode: u64,
     born_ns: Option<u128>,
 }
 
-impl Mark {
-    fn of(file: &File) -> io::Result<Self> {
+impl FileId {
+    fn from_file(file: &File) -> io::Result<Self> {
         let facts = file.metadata()?;
         let born = facts.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
         Ok(Self { inode: facts.ino(), born_ns: born.map(|born| born.as_nanos()) })
@@ -41,7 +41,7 @@ impl Mark {
 
     /// The birth time decides where it is known: an inode number can recur on another file system, and some file
     /// systems assign new numbers.
-    fn is_copy_of(self, marked: Mark) -> bool {
+    fn is_copy_of(self, marked: FileId) -> bool {
         match (self.born_ns, marked.born_ns) {
             (Some(now), Some(then)) => now != then,
             _ => self.inode != marked.inode,
@@ -51,33 +51,33 @@ impl Mark {
 
 /// What a file notes of itself, so that a copy of its content is told from it.
 pub fn own_mark(file: &File) -> io::Result<String> {
-    Mark::of(file).map(Mark::text)
+    FileId::from_file(file).map(FileId::text)
 }
 
 /// Whether this file has the content of another one, whose [`own_mark`] is `noted`. One without a mark counts as the original.
 pub fn is_copy(file: &File, noted: &str) -> io::Result<bool> {
-    let now = Mark::of(file)?;
-    Ok(Mark::parse(noted.split_whitespace()).is_some_and(|marked| now.is_copy_of(marked)))
+    let now = FileId::from_file(file)?;
+    Ok(FileId::parse(noted.split_whitespace()).is_some_and(|marked| now.is_copy_of(marked)))
 }
 
 /// A lock file is shorter than this.
-const MOST_BYTES: usize = 256;
+const MAX_LOCK_FILE_BYTES: usize = 256;
 
 /// What a lock file says: `INODE BORN INODE BORN MACHINE PLACE`, first of itself, then of its directory. Agents of earlier
 /// releases know the first two words.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Note {
-    lock: Option<Mark>,
-    dir: Option<Mark>,
+pub struct LockStamp {
+    lock: Option<FileId>,
+    dir: Option<FileId>,
     /// `None`: an agent of an earlier release wrote the note, or none did yet.
     pub machine: Option<[u8; 16]>,
-    /// See [`place`].
+    /// See [`location`].
     pub place: Option<u64>,
 }
 
-impl Note {
+impl LockStamp {
     pub fn read(lock: &File) -> io::Result<Self> {
-        let mut bytes = [0; MOST_BYTES];
+        let mut bytes = [0; MAX_LOCK_FILE_BYTES];
         let read = lock.read_at(&mut bytes, 0)?;
         Ok(Self::parse(std::str::from_utf8(&bytes[..read]).unwrap_or_default()))
     }
@@ -85,8 +85,8 @@ impl Note {
     fn parse(text: &str) -> Self {
         let words = || text.split_whitespace();
         Self {
-            lock: Mark::parse(words()),
-            dir: Mark::parse(words().skip(2)),
+            lock: FileId::parse(words()),
+            dir: FileId::parse(words().skip(2)),
             machine: words().nth(4).and_then(hex::decode_id),
             place: words().nth(5).and_then(|place| u64::from_str_radix(place, 16).ok()),
         }
@@ -97,17 +97,17 @@ impl Note {
     pub fn is_of_a_copy(&self, lock: &File, dir: &Path) -> io::Result<bool> {
         let Some(marked) = self.lock else { return Ok(false) };
         let is_at_home = || -> io::Result<bool> {
-            let now = Mark::of(&File::open(dir)?)?;
+            let now = FileId::from_file(&File::open(dir)?)?;
             // Either may recur: each new file system begins with the same inode numbers, and directories that are made within a
             // few milliseconds can have the same time of birth.
             Ok(now.born_ns.is_some() && self.dir == Some(now))
         };
-        Ok(Mark::of(lock)?.is_copy_of(marked) && !is_at_home()?)
+        Ok(FileId::from_file(lock)?.is_copy_of(marked) && !is_at_home()?)
     }
 }
 
 /// Where a directory is: its path, in this boot of this machine or container.
-pub fn place(dir: &Path, boot: &[u8; 16]) -> io::Result<u64> {
+pub fn location(dir: &Path, boot: &[u8; 16]) -> io::Result<u64> {
     let root = fs::metadata("/")?;
     let mut hasher = DefaultHasher::new();
     (dir, boot, root.dev(), root.ino()).hash(&mut hasher);
@@ -116,10 +116,10 @@ pub fn place(dir: &Path, boot: &[u8; 16]) -> io::Result<u64> {
 
 /// Marks this file as the original, in this directory of this machine.
 pub fn mark(lock: &File, dir: &Path, machine: &[u8; 16], place: u64) -> io::Result<()> {
-    let (own, home) = (Mark::of(lock)?, Mark::of(&File::open(dir)?)?);
+    let (own, home) = (FileId::from_file(lock)?, FileId::from_file(&File::open(dir)?)?);
     let original = format!("{} {} {}", own.text(), home.text(), hex::encode(machine));
     let text = format!("{original} {place:016x}\n");
-    let mut bytes = [0; MOST_BYTES];
+    let mut bytes = [0; MAX_LOCK_FILE_BYTES];
     let read = lock.read_at(&mut bytes, 0)?;
     let known = &bytes[..read];
     if known == text.as_bytes() {
@@ -186,11 +186,11 @@ fn move_contents(from: &Path, to: &Path) -> io::Result<()> {
 /// What becomes of jobs that run in a directory while it is moved to another disk, and what to do: their shims look for it
 /// where it was, and no agent reaches them. `aside`: what the copy held; `name`: the machine's in its cluster. `None` = no job
 /// runs, or the directory was copied and its agent still has them.
-pub fn told_of_jobs(aside: &Path, boot: &str, name: &str) -> Option<String> {
+pub fn running_jobs_warning(aside: &Path, boot: &str, name: &str) -> Option<String> {
     let attempts = Attempts::open(aside).ok()?;
     let (mut jobs, mut shims) = (Vec::new(), Vec::new());
     for token in attempts.tokens().ok()? {
-        let Some(kept) = attempts.kept(token).ok().filter(|kept| kept.boot == boot) else { continue };
+        let Some(kept) = attempts.read_record(token).ok().filter(|kept| kept.boot == boot) else { continue };
         for rank in kept.live.first_rank..kept.live.first_rank + kept.live.ranks {
             let shim = Pid::read(&attempts.rank_dir(token, rank)).ok().filter(Pid::is_alive);
             if let Some(shim) = shim.filter(|shim| attempt_of(shim.number).is_some_and(|dir| !dir.exists())) {
@@ -219,7 +219,7 @@ mod tests {
     use proto::v1::DesiredLease;
 
     use super::*;
-    use crate::agent::attempts::Kept;
+    use crate::agent::attempts::AttemptRecord;
     use crate::shim::record::Containment;
 
     #[test]
@@ -227,7 +227,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
         let lease = DesiredLease { token: 7, job_id: 17, ranks: 1, ..Default::default() };
-        attempts.make(7, &Kept::of(&lease, 0, true, "this boot", Containment::Weak), None).unwrap();
+        attempts.make(7, &AttemptRecord::new(&lease, 0, true, "this boot", Containment::Weak), None).unwrap();
         let (rank_dir, _lock) = attempts.make_rank(7, 0, None).unwrap();
         // Each of these looks like a shim.
         for (at, is_moved) in [("/moved/attempts/7/0", true), (rank_dir.to_str().unwrap(), false)] {
@@ -241,12 +241,12 @@ mod tests {
             let stat = fs::read_to_string(format!("/proc/{number}/stat")).unwrap();
             let start = stat.rsplit(')').next().unwrap().split_ascii_whitespace().nth(19).unwrap();
             fs::write(rank_dir.join("pid"), format!("{number} {start}\n")).unwrap();
-            let told = told_of_jobs(dir.path(), "this boot", "n1").unwrap_or_default();
-            let other = told_of_jobs(dir.path(), "another boot", "n1");
+            let told = running_jobs_warning(dir.path(), "this boot", "n1").unwrap_or_default();
+            let other = running_jobs_warning(dir.path(), "another boot", "n1");
             shim.kill().unwrap();
             shim.wait().unwrap();
             assert_eq!(told.contains("(17): each") && told.contains(&format!("kill {number};")), is_moved, "{told}");
-            assert!(other.is_none() && told_of_jobs(dir.path(), "this boot", "n1").is_none());
+            assert!(other.is_none() && running_jobs_warning(dir.path(), "this boot", "n1").is_none());
         }
     }
 
@@ -254,13 +254,13 @@ mod tests {
     fn a_directory_that_was_made_at_the_same_moment_is_another() {
         let dir = tempfile::tempdir().unwrap();
         let lock = File::create(dir.path().join("lock")).unwrap();
-        let home = Mark::of(&File::open(dir.path()).unwrap()).unwrap();
+        let home = FileId::from_file(&File::open(dir.path()).unwrap()).unwrap();
         if home.born_ns.is_none() {
             return eprintln!("SKIPPED: this file system does not know when a directory was made");
         }
         let is_of_a_copy = |inode| {
-            let (lock_then, home) = (Mark { inode: 1, born_ns: Some(1) }, Mark { inode, ..home });
-            let note = Note { lock: Some(lock_then), dir: Some(home), machine: None, place: None };
+            let (lock_then, home) = (FileId { inode: 1, born_ns: Some(1) }, FileId { inode, ..home });
+            let note = LockStamp { lock: Some(lock_then), dir: Some(home), machine: None, place: None };
             note.is_of_a_copy(&lock, dir.path()).unwrap()
         };
         assert!(!is_of_a_copy(home.inode) && is_of_a_copy(home.inode + 1));
@@ -280,15 +280,15 @@ mod tests {
 
     #[test]
     fn a_birth_says_more_than_an_inode() {
-        let mark = |inode, born_ns| Mark { inode, born_ns };
+        let mark = |inode, born_ns| FileId { inode, born_ns };
         assert!(mark(7, Some(2)).is_copy_of(mark(7, Some(1))), "the same number in another file system");
         assert!(!mark(8, Some(1)).is_copy_of(mark(7, Some(1))), "a file system that numbers anew when it is mounted");
         assert!(mark(8, None).is_copy_of(mark(7, Some(1))) && !mark(7, None).is_copy_of(mark(7, None)));
         for mark in [mark(7, None), mark(7, Some(1))] {
-            assert_eq!(Mark::parse(mark.text().split(' ')), Some(mark));
+            assert_eq!(FileId::parse(mark.text().split(' ')), Some(mark));
         }
-        assert_eq!(Note::parse(""), Note::default());
-        let earlier = Note { lock: Some(mark(7, Some(1))), ..Note::default() };
-        assert_eq!(Note::parse("7 1\n"), earlier, "of an earlier release");
+        assert_eq!(LockStamp::parse(""), LockStamp::default());
+        let earlier = LockStamp { lock: Some(mark(7, Some(1))), ..LockStamp::default() };
+        assert_eq!(LockStamp::parse("7 1\n"), earlier, "of an earlier release");
     }
 }

@@ -5,47 +5,47 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::{reason, v1};
 
-pub use super::events::{Action, Event, Launch, Listing};
-use super::fence::Live;
+pub use super::events::{Action, Event, Launch, AttemptListing};
+use super::fence::FenceEntry;
 use super::finished::Finished;
-use super::lease::Keeper;
-use super::left_alone::LeftAlone;
-use super::part::{Part, Rank, Say};
+use super::lease::LeaseTracker;
+use super::left_alone::UnresolvedAttempts;
+use super::part::{Part, RankState, ReportKind};
 use super::reconcile::{Step, reconcile};
-use super::retry::{RETRY_FIRST_MS, Retry};
+use super::retry::{INITIAL_RETRY_DELAY_MS, Backoff};
 use crate::discovery::vitals::Load;
 use crate::shim::record::Outcome;
 
 /// Heartbeat interval if the leader names none.
 pub const HEARTBEAT_MS: u64 = 2_000;
 /// After this many intervals without an acknowledgement the session ends, and another replica is asked.
-const SILENT_INTERVALS: u64 = 2;
+const MAX_MISSED_HEARTBEATS: u64 = 2;
 /// The same limit as a share of the shortest lease on this machine: the rest of the lease must suffice to find the next
 /// leader. It doubles with each session that acknowledges nothing, since the leader may be slow and not dead.
-const SILENT_SHARE: u64 = 8;
+const ACK_TIMEOUT_LEASE_DIVISOR: u64 = 8;
 /// With more attempts than this on their way to a start, reports wait a millisecond for each, up to a limit.
-const BUSY: u64 = 8;
-const GATHER_MS: u64 = 100;
+const BATCH_THRESHOLD: u64 = 8;
+const MAX_BATCH_DELAY_MS: u64 = 100;
 /// Interval of registrations while an attempt is undecided.
 const UNDECIDED_INTERVAL_MS: u64 = 3_000;
 /// How long, and for how many attempts, registrations repeat an acknowledged end: a restored cluster may have lost it.
-const FINISHED_KEPT_MS: u64 = 24 * 3_600 * 1_000;
-pub const FINISHED_KEPT: usize = 1_000;
+const FINISHED_TTL_MS: u64 = 24 * 3_600 * 1_000;
+pub const MAX_FINISHED: usize = 1_000;
 
 #[derive(Clone, Debug, PartialEq)]
 enum Registration {
     /// Wanted; the request is sent when the retry is due.
     Due,
-    Asked(Listing),
+    Asked(AttemptListing),
     Done,
 }
 
 pub struct Core {
     registration: Registration,
-    register_retry: Retry,
+    register_retry: Backoff,
     /// Epoch of the newest registration of this node that the agent knows; 0 = none.
     newest_epoch: u64,
-    /// See [`Listing::overtaken`].
+    /// See [`AttemptListing::overtaken`].
     overtaken: u32,
     node_id: u32,
     epoch: u64,
@@ -53,7 +53,7 @@ pub struct Core {
     is_stale: bool,
     cluster_id: String,
     heartbeat_ms: u64,
-    keeper: Keeper,
+    keeper: LeaseTracker,
     connected: bool,
     next_beat: u64,
     last_beat: u64,
@@ -67,17 +67,17 @@ pub struct Core {
     parts: BTreeMap<u64, Part>,
     finished: BTreeMap<u64, Finished>,
     /// Until they are [`Event::Found`].
-    left_alone: LeftAlone,
+    left_alone: UnresolvedAttempts,
     /// See [`Event::Undecided`], and when to register again for a decision.
     undecided: Vec<u64>,
     ask_again_at: u64,
     bodies: BTreeMap<u64, v1::JobBody>,
     fetching: Vec<u64>,
-    fetch_retry: Retry,
-    reporting: Vec<(u64, Say)>,
+    fetch_retry: Backoff,
+    reporting: Vec<(u64, ReportKind)>,
     /// The epoch in which `reporting` was sent.
     reporting_epoch: u64,
-    report_retry: Retry,
+    report_retry: Backoff,
     /// A start waits for a fresh acknowledgement, so a heartbeat is urgent.
     beat_first: bool,
     over: bool,
@@ -88,7 +88,7 @@ impl Core {
     pub fn new(seen: (u32, u64)) -> Self {
         Self {
             registration: Registration::Due,
-            register_retry: Retry::NOW,
+            register_retry: Backoff::NOW,
             newest_epoch: 0,
             overtaken: 0,
             node_id: 0,
@@ -96,7 +96,7 @@ impl Core {
             is_stale: false,
             cluster_id: String::new(),
             heartbeat_ms: HEARTBEAT_MS,
-            keeper: Keeper::default(),
+            keeper: LeaseTracker::default(),
             connected: false,
             next_beat: 0,
             last_beat: 0,
@@ -106,15 +106,15 @@ impl Core {
             desired: None,
             parts: BTreeMap::new(),
             finished: BTreeMap::new(),
-            left_alone: LeftAlone::default(),
+            left_alone: UnresolvedAttempts::default(),
             undecided: Vec::new(),
             ask_again_at: 0,
             bodies: BTreeMap::new(),
             fetching: Vec::new(),
-            fetch_retry: Retry::NOW,
+            fetch_retry: Backoff::NOW,
             reporting: Vec::new(),
             reporting_epoch: 0,
-            report_retry: Retry::NOW,
+            report_retry: Backoff::NOW,
             beat_first: false,
             over: false,
         }
@@ -123,7 +123,7 @@ impl Core {
     /// Takes over an attempt found on disk when the agent started. `settled`: the leader has its end.
     pub fn adopt(&mut self, token: u64, part: Part, deadline: u64, settled: bool, now: u64) {
         if settled {
-            self.finish(token, Finished::of(&part, now));
+            self.finish(token, Finished::from_part(&part, now));
         } else {
             self.keeper.adopt(token, part.ttl_ms, deadline);
             self.parts.insert(token, part);
@@ -131,7 +131,7 @@ impl Core {
     }
 
     /// Marks an attempt found on disk that may have a live process: the leader must not hear that its GPUs are free.
-    pub fn leave_alone(&mut self, token: u64, unread: Option<Live>) {
+    pub fn mark_unresolved(&mut self, token: u64, unread: Option<FenceEntry>) {
         self.left_alone.insert(token, unread);
     }
 
@@ -183,24 +183,24 @@ impl Core {
     }
 
     /// This GPU has failed: its jobs are not to blame for what follows.
-    pub fn excuse(&mut self, gpu: &str) {
+    pub fn record_gpu_fault(&mut self, gpu: &str) {
         self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.is_excused = true);
     }
 
     /// Counts how much a GPU is used for the attempt that runs there.
-    pub fn see_load(&mut self, gpu: &str, load: Load) {
-        self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.see_load(load));
+    pub fn record_load(&mut self, gpu: &str, load: Load) {
+        self.parts.values_mut().filter(|part| part.has(gpu)).for_each(|part| part.record_load(load));
     }
 
     /// The attempts whose processes run, with their GPUs.
-    pub fn at_work(&self) -> impl Iterator<Item = (u64, &[String])> {
+    pub fn running_attempts(&self) -> impl Iterator<Item = (u64, &[String])> {
         let parts = self.parts.iter().filter(|(_, part)| part.is_alive() && part.has_started());
         parts.map(|(token, part)| (*token, part.gpus.as_slice()))
     }
 
     /// Whether an attempt whose launch was held up is still to start, and its present deadline. Without a session nothing
     /// has been said against it.
-    pub fn held_up(&self, token: u64) -> Option<u64> {
+    pub fn delayed_launch_deadline(&self, token: u64) -> Option<u64> {
         let is_wanted = |set: &Vec<v1::DesiredLease>| set.iter().any(|it| it.token == token && it.stop.is_empty());
         self.desired.as_ref().is_none_or(is_wanted).then(|| self.keeper.deadline(token)).flatten()
     }
@@ -210,7 +210,7 @@ impl Core {
     }
 
     /// Whether the machine may take another address: it is registered, and no job's process runs here, or may run.
-    pub fn may_move(&self) -> bool {
+    pub fn may_change_address(&self) -> bool {
         self.registration == Registration::Done && !self.has_processes()
     }
 
@@ -311,7 +311,7 @@ impl Core {
                 // A reply has a size limit, so the rest is requested at once.
                 let has_news = !bodies.is_empty();
                 self.fetching.clear();
-                self.fetch_retry = Retry::NOW;
+                self.fetch_retry = Backoff::NOW;
                 if !has_news {
                     self.fetch_retry.failed(now);
                 }
@@ -323,7 +323,7 @@ impl Core {
             }
             Event::Container { token, container } => {
                 if let Some(part) = self.parts.get_mut(&token) {
-                    part.contain(container);
+                    part.update_container(container);
                 }
             }
             Event::PortChosen { token, port } => {
@@ -335,12 +335,12 @@ impl Core {
                 if let Some(part) = self.parts.get_mut(&token) {
                     part.port = port;
                     // A rank can end before its part's launch is reported; the end stands.
-                    ranks.into_iter().enumerate().for_each(|(local, rank)| part.see(local, rank, now));
+                    ranks.into_iter().enumerate().for_each(|(local, rank)| part.update_rank(local, rank, now));
                 }
             }
             Event::Lacks { token, lack } => {
                 if let Some(part) = self.parts.get_mut(&token) {
-                    part.give_back(lack);
+                    part.decline(lack);
                 }
             }
             Event::Apart { token, why } => {
@@ -350,7 +350,7 @@ impl Core {
             }
             Event::Rank { token, local, rank } => {
                 if let Some(part) = self.parts.get_mut(&token) {
-                    part.see(local as usize, rank, now);
+                    part.update_rank(local as usize, rank, now);
                 }
             }
             Event::Found { token, part, deadline } => {
@@ -383,7 +383,7 @@ impl Core {
             actions.push(Action::Leave(text));
             return;
         }
-        self.register_retry = Retry::NOW;
+        self.register_retry = Backoff::NOW;
         self.node_id = reply.node_id;
         self.epoch = reply.epoch;
         self.is_stale = false;
@@ -399,7 +399,7 @@ impl Core {
         }
         for finished in listing.finished {
             if let Some(part) = self.parts.remove(&finished.token) {
-                self.finish(finished.token, Finished::of(&part, now));
+                self.finish(finished.token, Finished::from_part(&part, now));
                 told.push(finished.token);
             }
         }
@@ -473,9 +473,9 @@ impl Core {
             return;
         }
         // While many attempts wait for their start, the machine has work, and news can share an entry of the cluster's log.
-        let launching = self.parts.values().filter(|part| part.ranks.contains(&Rank::Launching)).count() as u64;
+        let launching = self.parts.values().filter(|part| part.ranks.contains(&RankState::Launching)).count() as u64;
         self.report_retry =
-            Retry { at: if launching > BUSY { now + launching.min(GATHER_MS) } else { 0 }, ..Retry::NOW };
+            Backoff { at: if launching > BATCH_THRESHOLD { now + launching.min(MAX_BATCH_DELAY_MS) } else { 0 }, ..Backoff::NOW };
         // The registration under way, or the one since this report, lists the part in its old state: report again after
         // it.
         if matches!(self.registration, Registration::Asked(_)) || self.reporting_epoch != self.epoch {
@@ -486,7 +486,7 @@ impl Core {
             if refusal == stale {
                 self.epoch_is_stale();
             } else if let Some(part) = self.parts.get_mut(token) {
-                part.answered(say);
+                part.acknowledge(say);
             }
         }
     }
@@ -497,7 +497,7 @@ impl Core {
             self.parts.iter().filter(|(_, part)| part.is_settled()).map(|(token, _)| *token).collect();
         for token in &settled {
             if let Some(part) = self.parts.remove(token) {
-                self.finish(*token, Finished::of(&part, now));
+                self.finish(*token, Finished::from_part(&part, now));
             }
             self.keeper.release(*token);
         }
@@ -515,7 +515,7 @@ impl Core {
 
     fn finish(&mut self, token: u64, end: Finished) {
         self.finished.insert(token, end);
-        while self.finished.len() > FINISHED_KEPT {
+        while self.finished.len() > MAX_FINISHED {
             self.finished.pop_first();
         }
     }
@@ -544,11 +544,11 @@ impl Core {
         }
     }
 
-    fn listing(&self, now: u64) -> Listing {
-        let mut listing = Listing { after_epoch: self.newest_epoch, overtaken: self.overtaken, ..Listing::default() };
+    fn listing(&self, now: u64) -> AttemptListing {
+        let mut listing = AttemptListing { after_epoch: self.newest_epoch, overtaken: self.overtaken, ..AttemptListing::default() };
         listing.running.extend(self.left_alone.running());
         for (token, part) in &self.parts {
-            let never = part.ranks.iter().all(|rank| matches!(rank, Rank::Ended(Outcome::NeverStarted)));
+            let never = part.ranks.iter().all(|rank| matches!(rank, RankState::Ended(Outcome::NeverStarted)));
             // A failed launch is listed as running, so that the leader keeps the attempt until the report with the
             // reason arrives.
             if part.is_alive() || (part.failure().is_some() && !part.is_dead()) {
@@ -563,11 +563,11 @@ impl Core {
             } else if part.is_dead() || never {
                 listing.dead.push(*token);
             } else {
-                listing.finished.push(Finished::of(part, now).told(*token, now));
+                listing.finished.push(Finished::from_part(part, now).to_proto(*token, now));
             }
         }
-        let recent = self.finished.iter().filter(|(_, end)| end.at + FINISHED_KEPT_MS > now && !end.exits.is_empty());
-        listing.finished.extend(recent.map(|(token, end)| end.told(*token, now)));
+        let recent = self.finished.iter().filter(|(_, end)| end.at + FINISHED_TTL_MS > now && !end.exits.is_empty());
+        listing.finished.extend(recent.map(|(token, end)| end.to_proto(*token, now)));
         listing
     }
 
@@ -608,7 +608,7 @@ impl Core {
                     }
                 }
                 Step::Decline { token } => {
-                    let never = Rank::Ended(Outcome::NeverStarted);
+                    let never = RankState::Ended(Outcome::NeverStarted);
                     if let Some(part) = self.parts.get_mut(&token) {
                         part.ranks.fill(never);
                     } else if let Some(lease) = lease(token) {
@@ -628,12 +628,12 @@ impl Core {
         let (token, body) = (lease.token, self.bodies.get(&lease.job_id)?.clone());
         let known = self.parts.get(&token);
         if known.is_none() && !body.image.is_empty() {
-            self.parts.insert(token, Part::new(lease, Rank::Preparing));
+            self.parts.insert(token, Part::new(lease, RankState::Preparing));
             actions.push(Action::Contain { token, body: Box::new(body) });
             return None;
         }
         let root = known.and_then(|part| part.root.clone());
-        let mut part = Part::new(lease, Rank::Launching);
+        let mut part = Part::new(lease, RankState::Launching);
         let Some(deadline) = self.keeper.hold(token, lease.ttl_ms, part.grace_ms, now) else {
             self.beat_first = true;
             return None;
@@ -668,7 +668,7 @@ impl Core {
             return;
         }
         // A heartbeat that is under way serves the waiting start as well.
-        let urgent = self.beat_first && now >= self.last_beat + RETRY_FIRST_MS;
+        let urgent = self.beat_first && now >= self.last_beat + INITIAL_RETRY_DELAY_MS;
         if now >= self.next_beat || urgent {
             self.next_beat = now + self.heartbeat_ms;
             self.last_beat = now;
@@ -680,9 +680,9 @@ impl Core {
 
     /// How long a heartbeat may stay unacknowledged, in ms.
     fn patience(&self) -> u64 {
-        let most = SILENT_INTERVALS * self.heartbeat_ms;
+        let most = MAX_MISSED_HEARTBEATS * self.heartbeat_ms;
         let shortest = self.parts.values().filter(|part| part.is_alive()).map(|part| part.ttl_ms).min();
-        shortest.map_or(most, |ttl_ms| (ttl_ms / SILENT_SHARE).saturating_mul(1 << self.silences.min(16)).min(most))
+        shortest.map_or(most, |ttl_ms| (ttl_ms / ACK_TIMEOUT_LEASE_DIVISOR).saturating_mul(1 << self.silences.min(16)).min(most))
     }
 
     fn reportable(&self) -> impl Iterator<Item = (&u64, &Part)> {

@@ -6,11 +6,11 @@ use proto::v1::leader_message::What;
 use proto::v1::{self, report_item};
 
 use super::core::{Action, Core, Event, Launch};
-use super::events::{Container, Root};
-use super::fence::Live;
-use super::part::{Part, Rank};
+use super::events::{Container, ContainerRoot};
+use super::fence::FenceEntry;
+use super::part::{Part, RankState};
 use crate::shim::rank::Failure;
-use crate::shim::record::{Cause, Exit, Outcome, Pid, Used};
+use crate::shim::record::{Cause, Exit, Outcome, Pid, ResourceUsage};
 
 const CLUSTER: &str = "c0";
 
@@ -68,9 +68,9 @@ fn registered(epoch: u64) -> Event {
     })
 }
 
-fn ended(code: i32) -> Rank {
-    let (exit, used) = (Exit { code, signal: 0 }, Used::default());
-    Rank::Ended(Outcome::Exited { exit, cause: Cause::Own, at: 1_000, used })
+fn ended(code: i32) -> RankState {
+    let (exit, used) = (Exit { code, signal: 0 }, ResourceUsage::default());
+    RankState::Ended(Outcome::Exited { exit, cause: Cause::Own, at: 1_000, used })
 }
 
 fn items(actions: &[Action]) -> Vec<v1::ReportItem> {
@@ -89,7 +89,7 @@ fn launches(actions: &[Action]) -> Vec<Launch> {
     actions.iter().flat_map(of).collect()
 }
 
-fn registers(actions: &[Action]) -> Option<super::core::Listing> {
+fn registers(actions: &[Action]) -> Option<super::core::AttemptListing> {
     actions.iter().find_map(|action| match action {
         Action::Register(listing) => Some(listing.clone()),
         _ => None,
@@ -118,7 +118,7 @@ fn running(token: u64) -> Core {
     let mut core = core();
     core.step(desired(5, vec![lease(token)]), 1_000);
     core.step(Event::Bodies(vec![body(token)]), 1_000);
-    let actions = core.step(Event::Launched { token, port: 29_500, ranks: vec![Rank::Started] }, 1_100);
+    let actions = core.step(Event::Launched { token, port: 29_500, ranks: vec![RankState::Started] }, 1_100);
     assert!(matches!(items(&actions)[0].what, Some(report_item::What::Started(_))));
     core.step(Event::Reported(vec![String::new()]), 1_100);
     core
@@ -131,7 +131,7 @@ fn a_lease_is_fetched_launched_started_and_its_end_told() {
     let actions = core.step(Event::Bodies(vec![body(7)]), 1_200);
     let launches = launches(&actions);
     assert_eq!((launches[0].lease.token, launches[0].deadline, launches[0].open), (7, 11_000, true));
-    core.step(Event::Launched { token: 7, port: 1, ranks: vec![Rank::Started] }, 1_300);
+    core.step(Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started] }, 1_300);
     core.step(Event::Reported(vec![String::new()]), 1_300);
     let actions = core.step(Event::Rank { token: 7, local: 0, rank: ended(0) }, 1_400);
     let Some(report_item::What::Exited(exited)) = items(&actions)[0].what.clone() else { panic!("{actions:?}") };
@@ -144,7 +144,7 @@ fn a_lease_is_fetched_launched_started_and_its_end_told() {
 #[test]
 fn an_attempt_with_an_image_starts_once_its_container_is_made() {
     let of_image = v1::JobBody { image: "debian:12".into(), ..body(7) };
-    let root = Root { holder: Pid { number: 9, start: 1 }, env: [("LR".into(), "1".into())].into() };
+    let root = ContainerRoot { holder: Pid { number: 9, start: 1 }, env: [("LR".into(), "1".into())].into() };
     let event = |container| Event::Container { token: 7, container };
     let contained = || {
         let mut core = core();
@@ -185,7 +185,7 @@ fn an_end_that_comes_before_its_launch_is_told_stands() {
     core.step(desired(5, vec![v1::DesiredLease { ranks: 2, ..lease(7) }]), 1_000);
     core.step(Event::Bodies(vec![body(7)]), 1_000);
     assert_eq!(core.step(Event::Rank { token: 7, local: 0, rank: ended(0) }, 1_100), vec![]);
-    let launched = Event::Launched { token: 7, port: 1, ranks: vec![Rank::Started, Rank::Started] };
+    let launched = Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started, RankState::Started] };
     let told = items(&core.step(launched, 1_200));
     assert!(matches!(told[0].what, Some(report_item::What::Started(_))), "{told:?}");
     assert!(matches!(told[1].what, Some(report_item::What::Exited(_))), "{told:?}");
@@ -300,10 +300,10 @@ fn a_shim_that_does_not_start_holds_up_neither_registration_nor_heartbeats() {
     core.step(desired(6, vec![lease(7), lease(8), lease(9)]), 1_200);
     let actions = core.step(Event::Bodies(vec![body(8), body(9)]), 1_200);
     assert_eq!(launches(&actions).len(), 2);
-    core.step(Event::Launched { token: 9, port: 1, ranks: vec![Rank::Started] }, 1_300);
+    core.step(Event::Launched { token: 9, port: 1, ranks: vec![RankState::Started] }, 1_300);
     core.step(Event::Reported(vec![String::new()]), 1_300);
     // Another shim dies while that of 8 does not start; only a registration can report it.
-    let listing = registers(&core.step(Event::Rank { token: 9, local: 0, rank: Rank::Vanished }, 1_400));
+    let listing = registers(&core.step(Event::Rank { token: 9, local: 0, rank: RankState::Vanished }, 1_400));
     let listing = listing.expect("it says what is known");
     assert_eq!(listing.dead, [9]);
     assert_eq!(
@@ -361,7 +361,7 @@ fn a_start_that_is_told_late_says_how_long_ago_it_was() {
     let mut core = core();
     core.step(desired(5, vec![lease(7)]), 1_000);
     core.step(Event::Bodies(vec![body(7)]), 1_000);
-    core.step(Event::Launched { token: 7, port: 1, ranks: vec![Rank::Started] }, 1_100);
+    core.step(Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started] }, 1_100);
     core.step(Event::ReportFailed { stale_epoch: false }, 1_200);
     let told = items(&core.step(Event::Tick, 9_100));
     let Some(report_item::What::Started(started)) = &told[0].what else { panic!("{told:?}") };
@@ -384,9 +384,9 @@ fn a_refusal_is_final_but_for_a_stale_epoch() {
 #[test]
 fn a_registration_lists_what_runs_what_ended_and_what_is_dead() {
     let mut core = Core::new((1, 5));
-    let part = |token| Part::new(&lease(token), Rank::Vanished);
+    let part = |token| Part::new(&lease(token), RankState::Vanished);
     let mut alive = part(1);
-    alive.ranks[0] = Rank::Started;
+    alive.ranks[0] = RankState::Started;
     core.adopt(1, alive, 9_000, false, 0);
     let mut over = part(2);
     over.ranks[0] = ended(4);
@@ -408,9 +408,9 @@ fn a_shim_that_vanished_is_told_by_a_new_registration_once_the_rest_is_gone() {
     let mut core = core();
     core.step(desired(5, vec![v1::DesiredLease { ranks: 2, ..lease(7) }]), 1_000);
     core.step(Event::Bodies(vec![body(7)]), 1_000);
-    core.step(Event::Launched { token: 7, port: 1, ranks: vec![Rank::Started, Rank::Started] }, 1_000);
+    core.step(Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started, RankState::Started] }, 1_000);
     core.step(Event::Reported(vec![String::new()]), 1_000);
-    let actions = core.step(Event::Rank { token: 7, local: 0, rank: Rank::Vanished }, 2_000);
+    let actions = core.step(Event::Rank { token: 7, local: 0, rank: RankState::Vanished }, 2_000);
     assert_eq!(actions, vec![Action::Stop { token: 7, signal: 15, grace_ms: 1_000 }]);
     let actions = core.step(Event::Rank { token: 7, local: 1, rank: ended(0) }, 2_100);
     assert_eq!(registers(&actions).unwrap().dead, vec![7]);
@@ -438,7 +438,7 @@ fn an_end_that_is_answered_while_a_registration_is_under_way_is_told_again_after
         core.step(desired(5, vec![lease(7)]), 1_000);
         core.step(Event::Bodies(vec![body(7)]), 1_000);
         let why = Outcome::LaunchFailed { node_fault: false, in_vain: true, why: "no such command".into() };
-        items(&core.step(Event::Launched { token: 7, port: 1, ranks: vec![Rank::Ended(why)] }, 1_000))
+        items(&core.step(Event::Launched { token: 7, port: 1, ranks: vec![RankState::Ended(why)] }, 1_000))
     };
     let why = v1::Reregister { reason: "node 3 is not known here".into(), superseded: false };
     for answered_first in [true, false] {
@@ -466,7 +466,7 @@ fn a_superseded_agent_does_nothing_more() {
 #[test]
 fn an_agent_is_not_superseded_by_its_own_registration() {
     let mut core = running(7);
-    let actions = core.step(Event::Rank { token: 7, local: 0, rank: Rank::Vanished }, 2_000);
+    let actions = core.step(Event::Rank { token: 7, local: 0, rank: RankState::Vanished }, 2_000);
     assert!(registers(&actions).is_some());
     // The registration is committed, and an older heartbeat is answered before the registration itself.
     let why = v1::Reregister { reason: "epoch 1 is over".into(), superseded: true };
@@ -479,9 +479,9 @@ fn an_agent_is_not_superseded_by_its_own_registration() {
 #[test]
 fn an_attempt_that_may_be_alive_is_neither_taken_up_nor_told_as_gone() {
     let mut core = Core::new((1, 0));
-    core.leave_alone(7, None);
+    core.mark_unresolved(7, None);
     let listing = registers(&core.step(Event::Tick, 0)).unwrap();
-    assert_eq!(listing, super::core::Listing::default());
+    assert_eq!(listing, super::core::AttemptListing::default());
     core.step(registered(1), 0);
     core.step(Event::Connected, 0);
     core.step(ack(1, 1, &[]), 0);
@@ -496,7 +496,7 @@ fn an_attempt_whose_records_can_not_be_read_is_awaited_for_a_lease_while_it_is_w
     for (event, now) in [(desired(6, vec![lease(7)]), 10_010), (desired(6, vec![to_end]), 30), (desired(6, vec![]), 30)]
     {
         let mut core = Core::new((1, 0));
-        core.leave_alone(7, Some(Live::of(&lease(7))));
+        core.mark_unresolved(7, Some(FenceEntry::from_lease(&lease(7))));
         let listing = registers(&core.step(Event::Tick, 0)).unwrap();
         assert_eq!(listing.running.iter().map(|part| (part.token, part.started)).collect::<Vec<_>>(), [(7, false)]);
         core.step(registered(1), 0);
@@ -512,10 +512,10 @@ fn an_attempt_whose_records_can_not_be_read_is_awaited_for_a_lease_while_it_is_w
 #[test]
 fn an_attempt_left_alone_is_told_as_dead_once_it_is_found_so() {
     let mut core = Core::new((1, 0));
-    core.leave_alone(7, None);
+    core.mark_unresolved(7, None);
     core.step(Event::Tick, 0);
     core.step(registered(1), 0);
-    let part = Part::new(&lease(7), Rank::Vanished);
+    let part = Part::new(&lease(7), RankState::Vanished);
     let actions = core.step(Event::Found { token: 7, part: part.clone(), deadline: 0 }, 50);
     assert_eq!(registers(&actions).unwrap().dead, vec![7]);
     core.step(registered(2), 60);
@@ -533,19 +533,19 @@ fn a_found_account_is_told_by_a_registration() {
 #[test]
 fn a_machine_takes_another_address_while_no_job_runs_there() {
     let mut core = core();
-    assert!(core.may_move());
+    assert!(core.may_change_address());
     assert!(registers(&core.step(Event::Moved, 1_100)).is_some());
-    assert!(!core.may_move(), "the registration has the old address");
+    assert!(!core.may_change_address(), "the registration has the old address");
     core.step(registered(2), 1_200);
-    assert!(core.may_move());
-    core.adopt(7, Part::new(&lease(7), Rank::Started), 60_000, false, 1_300);
-    assert!(!core.may_move());
+    assert!(core.may_change_address());
+    core.adopt(7, Part::new(&lease(7), RankState::Started), 60_000, false, 1_300);
+    assert!(!core.may_change_address());
 }
 
 #[test]
 fn a_launch_that_failed_is_kept_by_a_registration_and_told_after_it() {
     let mut core = Core::new((1, 0));
-    let failed = Rank::Ended(Outcome::LaunchFailed { node_fault: true, in_vain: false, why: "no space".into() });
+    let failed = RankState::Ended(Outcome::LaunchFailed { node_fault: true, in_vain: false, why: "no space".into() });
     core.adopt(7, Part::new(&lease(7), failed), 0, false, 0);
     let listing = registers(&core.step(Event::Tick, 0)).unwrap();
     assert_eq!(listing.running.iter().map(|part| (part.token, part.started)).collect::<Vec<_>>(), vec![(7, false)]);
@@ -578,7 +578,7 @@ fn the_start_of_a_task_waits_a_moment_for_its_end() {
         let mut core = core();
         core.step(desired(1, vec![v1::DesiredLease { array_job_id, ..lease(7) }]), 1_100);
         core.step(Event::Bodies(vec![body(7)]), 1_100);
-        let told = items(&core.step(Event::Launched { token: 7, port: 1, ranks: vec![Rank::Started] }, 1_200));
+        let told = items(&core.step(Event::Launched { token: 7, port: 1, ranks: vec![RankState::Started] }, 1_200));
         (core, told.len())
     };
     assert_eq!(started(0).1, 1, "that of a job is told at once");

@@ -15,12 +15,12 @@ type Core = Vec<u32>;
 
 /// The CPUs of this machine by NUMA domain (in the order of the registration), and the attempts that use them.
 #[derive(Clone, Debug, Default)]
-pub struct Cpus {
+pub struct CpuAllocator {
     by_numa: Vec<Vec<Core>>,
     taken: BTreeMap<u64, Vec<u32>>,
 }
 
-impl Cpus {
+impl CpuAllocator {
     /// `by_numa` empty = pin nothing.
     pub fn new(by_numa: Vec<Vec<u32>>) -> Self {
         Self::with_topology(&by_numa, Path::new(SYSFS))
@@ -61,7 +61,7 @@ impl Cpus {
         near.iter().map(|near| pick(&mut free, each, *near)).collect()
     }
 
-    pub fn give_back(&mut self, token: u64) {
+    pub fn release(&mut self, token: u64) {
         self.taken.remove(&token);
     }
 }
@@ -94,8 +94,8 @@ fn pick(free: &mut [Vec<u32>], count: usize, near: Option<usize>) -> Vec<u32> {
 mod tests {
     use super::*;
 
-    fn cpus() -> Cpus {
-        Cpus::with_topology(&[vec![0, 1, 2, 3], vec![4, 5, 6, 7]], Path::new("/nonexistent"))
+    fn cpus() -> CpuAllocator {
+        CpuAllocator::with_topology(&[vec![0, 1, 2, 3], vec![4, 5, 6, 7]], Path::new("/nonexistent"))
     }
 
     #[test]
@@ -103,7 +103,7 @@ mod tests {
         let mut cpus = cpus();
         assert_eq!(cpus.take(1, &[2, 2], &[Some(1), Some(0)]), vec![vec![4, 5], vec![0, 1]]);
         assert_eq!(cpus.take(2, &[2, 0], &[None]), vec![vec![2, 3]]);
-        cpus.give_back(1);
+        cpus.release(1);
         assert_eq!(cpus.take(3, &[2, 0], &[None]), vec![vec![0, 1]]);
     }
 
@@ -111,7 +111,7 @@ mod tests {
     fn books_that_do_not_match_pin_nothing() {
         let mut cpus = cpus();
         assert_eq!(cpus.take(1, &[9, 0], &[None]), vec![Vec::<u32>::new()]);
-        assert_eq!(Cpus::default().take(1, &[1], &[None, None]), vec![Vec::<u32>::new(); 2]);
+        assert_eq!(CpuAllocator::default().take(1, &[1], &[None, None]), vec![Vec::<u32>::new(); 2]);
     }
 
     #[test]
@@ -128,7 +128,7 @@ mod tests {
             std::fs::create_dir_all(&dir).unwrap();
             std::fs::write(dir.join("thread_siblings_list"), format!("{},{}\n", cpu % 4, cpu % 4 + 4)).unwrap();
         }
-        let mut cpus = Cpus::with_topology(&[(0..8).collect()], sysfs.path());
+        let mut cpus = CpuAllocator::with_topology(&[(0..8).collect()], sysfs.path());
         assert_eq!(cpus.take(1, &[1], &[None]), [[0]]);
         assert_eq!(cpus.take(2, &[4], &[None, None]), [[1, 5], [2, 6]]);
         assert_eq!(cpus.take(3, &[3], &[None]), [[3, 7, 4]], "a core is shared last");

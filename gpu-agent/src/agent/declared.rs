@@ -10,16 +10,16 @@ use std::str::FromStr;
 use proto::devices::numbers;
 use proto::v1::{DesiredLease, DeviceGroup};
 
-use crate::shim::record::Closed;
+use crate::shim::record::DeniedDevices;
 
 /// Stands for a device's number.
-const NUMBER: &str = "{n}";
+const INDEX_PLACEHOLDER: &str = "{n}";
 /// Most devices of one type.
-const MOST: u32 = u64::BITS;
+const MAX_DEVICES_PER_TYPE: u32 = u64::BITS;
 
 /// Devices of one type, as they are written: `type=fpga,count=2,file=/dev/xdma{n},variable=FPGAS,linked=0-1`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Declared {
+pub struct DeviceDeclaration {
     of: String,
     count: u32,
     /// Of each device.
@@ -34,7 +34,7 @@ pub struct Declared {
 /// A group as it is written: numbers and spans of them, joined by `+`.
 fn group(text: &str) -> Result<u64, String> {
     let span = |span: &str| {
-        let number = |text: &str| text.trim().parse::<u32>().ok().filter(|number| *number < MOST);
+        let number = |text: &str| text.trim().parse::<u32>().ok().filter(|number| *number < MAX_DEVICES_PER_TYPE);
         let (first, last) = span.split_once('-').unwrap_or((span, span));
         let (first, last) = (number(first)?, number(last)?);
         (first <= last).then(|| (first..=last).fold(0u64, |bits, number| bits | 1 << number))
@@ -42,14 +42,14 @@ fn group(text: &str) -> Result<u64, String> {
     let bits = text.split('+').try_fold(0, |bits, word| Some(bits | span(word)?));
     bits.filter(|bits| bits.count_ones() > 1).ok_or_else(|| {
         let examples = "0-3 or 0+2; in a file [[0, 1], [2, 3]]";
-        format!("linked is {text:?}, must be a group of two or more numbers below {MOST}, such as {examples}")
+        format!("linked is {text:?}, must be a group of two or more numbers below {MAX_DEVICES_PER_TYPE}, such as {examples}")
     })
 }
 
 /// What is wrong with the links of all declarations together.
-pub fn check_links(declared: &[Declared]) -> Result<(), String> {
+pub fn check_links(declared: &[DeviceDeclaration]) -> Result<(), String> {
     let mut taken: BTreeMap<&str, u64> = BTreeMap::new();
-    for Declared { of, linked, .. } in declared {
+    for DeviceDeclaration { of, linked, .. } in declared {
         let count = declared.iter().filter(|other| other.of == *of).map(|other| other.count).sum::<u32>();
         let taken = taken.entry(of).or_default();
         for group in linked {
@@ -65,19 +65,19 @@ pub fn check_links(declared: &[Declared]) -> Result<(), String> {
     Ok(())
 }
 
-impl FromStr for Declared {
+impl FromStr for DeviceDeclaration {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (of, variable, value) = (String::new(), String::new(), NUMBER.to_owned());
+        let (of, variable, value) = (String::new(), String::new(), INDEX_PLACEHOLDER.to_owned());
         let mut declared = Self { of, count: 1, files: Vec::new(), variable, value, linked: Vec::new() };
         for word in text.split(',') {
             let (key, value) = word.split_once('=').ok_or_else(|| format!("{word:?} is not KEY=VALUE"))?;
             match key {
                 "type" => value.clone_into(&mut declared.of),
                 "count" => {
-                    let count = value.parse::<u32>().ok().filter(|count| (1..=MOST).contains(count));
-                    declared.count = count.ok_or_else(|| format!("count is {value:?}, must be 1 to {MOST}"))?;
+                    let count = value.parse::<u32>().ok().filter(|count| (1..=MAX_DEVICES_PER_TYPE).contains(count));
+                    declared.count = count.ok_or_else(|| format!("count is {value:?}, must be 1 to {MAX_DEVICES_PER_TYPE}"))?;
                 }
                 "file" if value.starts_with('/') => declared.files.push(value.to_owned()),
                 "file" => return Err(format!("file is {value:?}, must begin with /")),
@@ -128,19 +128,19 @@ pub struct Devices(Vec<Device>);
 
 impl Devices {
     /// Also returns a note for each device that is left out, since it lacks a file.
-    pub fn find(declared: &[Declared]) -> (Self, Vec<String>) {
+    pub fn find(declared: &[DeviceDeclaration]) -> (Self, Vec<String>) {
         let mut counts: BTreeMap<&str, u32> = BTreeMap::new();
         let (mut found, mut notes) = (Vec::new(), Vec::new());
-        for Declared { of, count, files, variable, value, .. } in declared {
+        for DeviceDeclaration { of, count, files, variable, value, .. } in declared {
             let groups = declared.iter().filter(|other| other.of == *of).flat_map(|other| &other.linked);
             let next = counts.entry(of).or_default();
             let first = std::mem::replace(next, next.saturating_add(*count));
             for number in first..*next {
-                let named = |text: &String| text.replace(NUMBER, &number.to_string());
+                let named = |text: &String| text.replace(INDEX_PLACEHOLDER, &number.to_string());
                 let files: Vec<String> = files.iter().map(named).collect();
                 let missing = files.iter().find(|file| !Path::new(file).exists());
                 let why = match missing {
-                    _ if number >= MOST => format!("a machine has at most {MOST}"),
+                    _ if number >= MAX_DEVICES_PER_TYPE => format!("a machine has at most {MAX_DEVICES_PER_TYPE}"),
                     Some(file) => format!("there is no {file}"),
                     None => {
                         let (variable, value) = (variable.clone(), named(value));
@@ -194,7 +194,7 @@ impl Devices {
     }
 
     /// The device files that a job may not open: those of other jobs' devices.
-    pub fn closed(&self, lease: &DesiredLease) -> Vec<Closed> {
+    pub fn denied_files(&self, lease: &DesiredLease) -> Vec<DeniedDevices> {
         let (own, others): (Vec<&Device>, Vec<&Device>) = self.0.iter().partition(|device| device.is_of(lease));
         let open: BTreeSet<(u32, u32)> = own.into_iter().flat_map(Device::nodes).collect();
         let mut closed: BTreeMap<u32, BTreeSet<u32>> = BTreeMap::new();
@@ -202,7 +202,7 @@ impl Devices {
             closed.entry(major).or_default().insert(minor);
         }
         let closed = closed.into_iter();
-        closed.map(|(major, minors)| Closed::some(major, minors.into_iter().collect(), Vec::new())).collect()
+        closed.map(|(major, minors)| DeniedDevices::only(major, minors.into_iter().collect(), Vec::new())).collect()
     }
 }
 
@@ -231,7 +231,7 @@ mod tests {
             format!("type=fpga,file={at}/x{{n}},variable=FPGAS,value=last:{{n}}"),
             format!("type=capture,file={at}/card"),
         ];
-        let declared: Vec<Declared> = declared.iter().map(|text| text.parse().unwrap()).collect();
+        let declared: Vec<DeviceDeclaration> = declared.iter().map(|text| text.parse().unwrap()).collect();
         let (devices, notes) = Devices::find(&declared);
         assert_eq!(notes, [format!("fpga 2 is not offered to jobs: there is no {at}/x2")]);
         assert_eq!(devices.facts(), HashMap::from([("fpga".to_owned(), 0b1011), ("capture".to_owned(), 1)]));
@@ -239,23 +239,23 @@ mod tests {
         assert_eq!(variables(&devices, &[]), ["FPGAS="]);
         assert_eq!(devices.missing(&lease(&[("fpga", 0b1011), ("capture", 1)])), None);
         assert_eq!(devices.missing(&lease(&[("fpga", 0b100)])).as_deref(), Some("fpga 2 is not there any more"));
-        assert!(devices.closed(&lease(&[])).is_empty(), "plain files are no devices");
+        assert!(devices.denied_files(&lease(&[])).is_empty(), "plain files are no devices");
     }
 
     #[test]
     fn other_devices_are_closed_to_a_job_and_what_all_share_is_not() {
         let declared = ["type=a,file=/dev/null,file=/dev/zero", "type=b,file=/dev/null,file=/dev/full"];
-        let declared: Vec<Declared> = declared.iter().map(|text| text.parse().unwrap()).collect();
+        let declared: Vec<DeviceDeclaration> = declared.iter().map(|text| text.parse().unwrap()).collect();
         let (devices, _) = Devices::find(&declared);
         let closed = |given: &[(&str, u64)]| -> Vec<(u32, Vec<u32>)> {
-            devices.closed(&lease(given)).into_iter().map(|closed| (closed.major, closed.known)).collect()
+            devices.denied_files(&lease(given)).into_iter().map(|closed| (closed.major, closed.known)).collect()
         };
         assert_eq!(closed(&[("a", 1)]), [(1, vec![7])]);
         assert_eq!(closed(&[]), [(1, vec![3, 5, 7])]);
         assert!(closed(&[("a", 1), ("b", 1)]).is_empty());
     }
 
-    fn parsed(texts: &[&str]) -> Vec<Declared> {
+    fn parsed(texts: &[&str]) -> Vec<DeviceDeclaration> {
         texts.iter().map(|text| text.parse().unwrap()).collect()
     }
 
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn wrong_links_are_refused() {
         for wrong in ["", "1", "1+1", "3-1", "0-64", "0+", "0-1-2", "all"] {
-            let why = format!("type=a,count=4,linked={wrong}").parse::<Declared>().unwrap_err();
+            let why = format!("type=a,count=4,linked={wrong}").parse::<DeviceDeclaration>().unwrap_err();
             assert!(why.starts_with(&format!("linked is {wrong:?}, must be a group")), "{why}");
         }
         let why = |texts: &[&str]| check_links(&parsed(texts)).unwrap_err();
@@ -295,7 +295,7 @@ mod tests {
             ("type=fpga,file=xdma", "file is \"xdma\", must begin with /"),
             ("type=fpga,path=/dev/x", "\"path\" is none of type, count, file, variable, value and linked"),
         ] {
-            assert_eq!(text.parse::<Declared>(), Err(why.to_owned()));
+            assert_eq!(text.parse::<DeviceDeclaration>(), Err(why.to_owned()));
         }
     }
 }

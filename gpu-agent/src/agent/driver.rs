@@ -19,25 +19,25 @@ const MAPS: &str = "proc/self/maps";
 const LIBRARY: &str = "libnvidia-ml.so.";
 /// The link by which programs find the installed library, whose name ends in its version.
 const LINK: &str = "libnvidia-ml.so.1";
-const EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Clones share the state.
 #[derive(Clone, Default)]
-pub struct Driver {
+pub struct DriverMonitor {
     upgraded: Arc<Mutex<Option<String>>>,
     /// The driver refused this agent at its start.
     refused: Option<String>,
 }
 
-impl Driver {
+impl DriverMonitor {
     /// `notes`: of the agent's look at its machine.
-    pub fn of(notes: &[String]) -> Self {
+    pub fn new(notes: &[String]) -> Self {
         let refused = notes.iter().find(|note| note.starts_with(NOT_STARTED)).cloned();
         Self { refused, ..Self::default() }
     }
 
     /// Why the machine has no GPUs although it has a driver, as a clause without a full stop.
-    pub fn told(&self) -> Option<String> {
+    pub fn warning(&self) -> Option<String> {
         let why = self.refused.as_ref()?;
         Some(format!("it has no GPUs, since {why} (after an upgrade of the driver or the kernel: reboot it)"))
     }
@@ -50,7 +50,7 @@ impl Driver {
     /// Runs for as long as the agent lives.
     pub async fn watch(self, changed: Arc<Notify>) {
         loop {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let Ok(now) = tokio::task::spawn_blocking(|| upgraded(Path::new("/"))).await else { return };
             let is_news = now != self.upgraded();
             *self.upgraded.lock().unwrap_or_else(PoisonError::into_inner) = now;
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn a_driver_that_does_not_start_is_no_missing_driver() {
-        let told = |note: &str| Driver::of(&[note.to_owned()]).told();
+        let told = |note: &str| DriverMonitor::new(&[note.to_owned()]).warning();
         assert!(told(&format!("{NOT_STARTED}: version mismatch")).unwrap().contains("version mismatch (after"));
         assert_eq!(told("no NVIDIA driver: its library could not be loaded"), None);
     }

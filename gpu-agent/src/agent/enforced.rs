@@ -11,29 +11,29 @@ use proto::v1;
 
 use super::machine::{GpuFiles, Hardware};
 use super::{rocm, scope};
-use crate::shim::groups::{self, Own};
-use crate::shim::limits::hold;
-use crate::shim::record::{Closed, Containment, Group, Limits, Resource};
+use crate::shim::groups::{self, ProcessCgroups};
+use crate::shim::limits::apply_limit;
+use crate::shim::record::{DeniedDevices, Containment, Group, Limits, Resource};
 
 /// Major number of NVIDIA's GPUs, and the minor numbers of the two files that belong to no GPU.
-const NVIDIA: u32 = 195;
-const MODESET: u32 = 254;
-const CONTROL: u32 = 255;
+const NVIDIA_MAJOR: u32 = 195;
+const MODESET_MINOR: u32 = 254;
+const CONTROL_MINOR: u32 = 255;
 /// The other files of the driver, by their names in /proc/devices.
 const UVM: &str = "nvidia-uvm";
 const CAPS: &str = "nvidia-caps";
 
 /// A limit that is only tried out: more than a machine has.
-const MUCH_MIB: u64 = 1 << 30;
+const PROBE_LIMIT_MIB: u64 = 1 << 30;
 
 /// A directory in which groups can be made that hold a resource.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Base {
+struct ParentCgroup {
     is_v2: bool,
     dir: PathBuf,
 }
 
-impl Base {
+impl ParentCgroup {
     fn word(&self) -> &'static str {
         if self.is_v2 { "cgroup2" } else { "cgroup1" }
     }
@@ -41,12 +41,12 @@ impl Base {
 
 /// What works here.
 #[derive(Clone, Debug, Default)]
-pub struct Enforced {
+pub struct CgroupSupport {
     /// The beginning of the names of groups.
     name: String,
-    memory: Option<Base>,
-    cores: Option<Base>,
-    devices: Option<Base>,
+    memory: Option<ParentCgroup>,
+    cores: Option<ParentCgroup>,
+    devices: Option<ParentCgroup>,
     /// Ranks are bound to cores at least by themselves, and could change that.
     binds: bool,
     files: BTreeMap<String, GpuFiles>,
@@ -60,19 +60,19 @@ pub struct Enforced {
 
 /// The directory for groups of v2: one in which memory can be limited, or at least this process's own.
 pub fn base_v2(name: &str) -> Option<PathBuf> {
-    let own = Own::find().v2?;
+    let own = ProcessCgroups::find().v2?;
     scope::find(&own, name).or(Some(own))
 }
 
-impl Enforced {
+impl CgroupSupport {
     /// Tries the means out. `name`: unique among the agents of a machine; `v2`: as [`base_v2`] found it;
     /// `has_devices`: beside its GPUs.
-    pub fn find(name: &str, v2: Option<PathBuf>, hardware: &Hardware, has_devices: bool) -> Self {
-        let own = Own::find();
+    pub fn probe(name: &str, v2: Option<PathBuf>, hardware: &Hardware, has_devices: bool) -> Self {
+        let own = ProcessCgroups::find();
         let cpus: Vec<u32> = hardware.cpus_by_numa.iter().flatten().copied().collect();
         let base = |of: Resource, controller: &str| {
-            let v2 = v2.iter().map(|dir| Base { is_v2: true, dir: dir.clone() });
-            let v1 = own.v1(controller).map(|dir| Base { is_v2: false, dir: dir.to_owned() });
+            let v2 = v2.iter().map(|dir| ParentCgroup { is_v2: true, dir: dir.clone() });
+            let v1 = own.v1(controller).map(|dir| ParentCgroup { is_v2: false, dir: dir.to_owned() });
             v2.chain(v1).find(|base| works(of, base, name, &cpus))
         };
         Self {
@@ -89,8 +89,8 @@ impl Enforced {
     }
 
     /// The means by resource, in the words of the registration.
-    pub fn words(&self) -> impl Iterator<Item = (String, String)> {
-        let word = |base: &Option<Base>, without| base.as_ref().map_or(without, Base::word);
+    pub fn mechanisms(&self) -> impl Iterator<Item = (String, String)> {
+        let word = |base: &Option<ParentCgroup>, without| base.as_ref().map_or(without, ParentCgroup::word);
         let cores = word(&self.cores, if self.binds { "pinned" } else { "open" });
         let all =
             [("memory", word(&self.memory, "watched")), ("cores", cores), ("devices", word(&self.devices, "open"))];
@@ -102,8 +102,8 @@ impl Enforced {
         let name = format!("{}-{}-{rank}", self.name, lease.token);
         let all =
             [(Resource::Memory, &self.memory), (Resource::Cores, &self.cores), (Resource::Devices, &self.devices)];
-        let group = |(of, base): (Resource, &Option<Base>)| {
-            let Base { is_v2, dir } = base.as_ref()?;
+        let group = |(of, base): (Resource, &Option<ParentCgroup>)| {
+            let ParentCgroup { is_v2, dir } = base.as_ref()?;
             let path = match containment {
                 // A process has one group of v2.
                 Containment::Cgroup(path) if *is_v2 => path.clone(),
@@ -125,7 +125,7 @@ impl Enforced {
     }
 
     /// The device files that a job with these GPUs may not open; none if the files of its GPUs are not known.
-    fn closed(&self, gpus: &[String]) -> Vec<Closed> {
+    fn closed(&self, gpus: &[String]) -> Vec<DeniedDevices> {
         let Some(own) = gpus.iter().map(|gpu| self.files.get(gpu)).collect::<Option<Vec<_>>>() else {
             return Vec::new();
         };
@@ -133,18 +133,18 @@ impl Enforced {
         if self.is_amd {
             let minors = |files: &[&GpuFiles]| files.iter().map(|files| files.minor).collect();
             let all: Vec<&GpuFiles> = self.files.values().collect();
-            return rocm::closed(major(&majors, rocm::KFD), minors(&all), minors(&own));
+            return rocm::denied_devices(major(&majors, rocm::KFD), minors(&all), minors(&own));
         }
         closed(&majors, minors(Path::new("/dev/nvidia-caps")), &own)
     }
 }
 
 /// Whether a group there holds a process to the resource.
-fn works(of: Resource, base: &Base, name: &str, cpus: &[u32]) -> bool {
+fn works(of: Resource, base: &ParentCgroup, name: &str, cpus: &[u32]) -> bool {
     let group = Group { of, is_v2: base.is_v2, path: base.dir.join(format!("{name}-probe")) };
-    let devices = vec![Closed::but(NVIDIA, Vec::new(), Vec::new())];
-    let limits = Limits { mem_mib: MUCH_MIB, devices, ..Limits::default() };
-    let held = hold(&group, &limits, cpus).map_err(|error| error.to_string());
+    let devices = vec![DeniedDevices::all_except(NVIDIA_MAJOR, Vec::new(), Vec::new())];
+    let limits = Limits { mem_mib: PROBE_LIMIT_MIB, devices, ..Limits::default() };
+    let held = apply_limit(&group, &limits, cpus).map_err(|error| error.to_string());
     let works = held.and_then(|()| enter(&group.path));
     groups::remove(&group.path);
     if let Err(why) = &works {
@@ -177,16 +177,16 @@ fn major(devices: &str, name: &str) -> Option<u32> {
 }
 
 /// `devices`: the text of /proc/devices; `caps`: the minor numbers that slices have; `own`: the job's GPUs.
-fn closed(devices: &str, caps: Vec<u32>, own: &[&GpuFiles]) -> Vec<Closed> {
+fn closed(devices: &str, caps: Vec<u32>, own: &[&GpuFiles]) -> Vec<DeniedDevices> {
     let mut open: Vec<u32> = own.iter().map(|files| files.minor).collect();
     if !own.is_empty() {
-        open.extend([MODESET, CONTROL]);
+        open.extend([MODESET_MINOR, CONTROL_MINOR]);
     }
-    let mut closed = vec![Closed::but(NVIDIA, open, (0..=CONTROL).collect())];
+    let mut closed = vec![DeniedDevices::all_except(NVIDIA_MAJOR, open, (0..=CONTROL_MINOR).collect())];
     let of_slices = own.iter().flat_map(|files| files.caps.iter().copied()).collect();
-    closed.extend(major(devices, CAPS).map(|major| Closed::but(major, of_slices, caps)));
+    closed.extend(major(devices, CAPS).map(|major| DeniedDevices::all_except(major, of_slices, caps)));
     let uvm = major(devices, UVM).filter(|_| own.is_empty());
-    closed.extend(uvm.map(|major| Closed::but(major, Vec::new(), Vec::new())));
+    closed.extend(uvm.map(|major| DeniedDevices::all_except(major, Vec::new(), Vec::new())));
     closed
 }
 
@@ -211,24 +211,24 @@ mod tests {
         assert_eq!(closed("", Vec::new(), &[]).len(), 1, "the driver may come later");
     }
 
-    fn enforced() -> Enforced {
-        let base = |is_v2, dir: &str| Some(Base { is_v2, dir: dir.into() });
-        Enforced {
+    fn enforced() -> CgroupSupport {
+        let base = |is_v2, dir: &str| Some(ParentCgroup { is_v2, dir: dir.into() });
+        CgroupSupport {
             name: "ares-7f".into(),
             memory: base(false, "/m"),
             devices: base(true, "/u"),
             binds: true,
             files: [("GPU-a".to_owned(), GpuFiles::default())].into(),
-            ..Enforced::default()
+            ..CgroupSupport::default()
         }
     }
 
     #[test]
     fn a_machine_says_by_which_means_it_holds_jobs() {
-        let told: Vec<(String, String)> = enforced().words().collect();
+        let told: Vec<(String, String)> = enforced().mechanisms().collect();
         let told: Vec<String> = told.into_iter().map(|(resource, means)| format!("{resource} {means}")).collect();
         assert_eq!(told, ["memory cgroup1", "cores pinned", "devices cgroup2"]);
-        let without: Vec<String> = Enforced::default().words().map(|(_, means)| means).collect();
+        let without: Vec<String> = CgroupSupport::default().mechanisms().map(|(_, means)| means).collect();
         assert_eq!(without, ["watched", "open", "open"]);
     }
 

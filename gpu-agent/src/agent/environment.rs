@@ -16,9 +16,9 @@ use crate::shim::record::User;
 
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Inherited from the agent if the rank runs as the agent's user.
-const OF_THE_USER: [&str; 5] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"];
+const USER_VARIABLES: [&str; 5] = ["HOME", "USER", "LOGNAME", "SHELL", "TMPDIR"];
 /// Always inherited from the agent.
-pub const OF_THE_MACHINE: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
+pub const NODE_VARIABLES: [&str; 5] = ["PATH", "LANG", "TZ", "LD_LIBRARY_PATH", "SSL_CERT_FILE"];
 
 /// The job's owner, as whom clients in the job call an open cluster, whichever account runs it.
 pub const OWNER: &str = "ARES_OWNER";
@@ -31,7 +31,7 @@ const RESTORE_FROM: &str = "ARES_RESTORE_FROM";
 
 /// Variables that each rank gets, whatever the job sets. A task of an array also has ARES_ARRAY_JOB_ID, and on a machine
 /// with AMD's GPUs there are ROCR_VISIBLE_DEVICES and HIP_VISIBLE_DEVICES.
-pub const OURS: [&str; 19] = [
+pub const RESERVED_VARIABLES: [&str; 19] = [
     "ARES_JOB_ID",
     "ARES_JOB_NAME",
     "ARES_TASK_INDEX",
@@ -53,7 +53,7 @@ pub const OURS: [&str; 19] = [
     "JAX_COORDINATOR_ADDRESS",
 ];
 /// Further ones, unless the job has `no_rank_variables`.
-pub const OF_RANKS: [&str; 5] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"];
+pub const RANK_VARIABLES: [&str; 5] = ["RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"];
 
 /// What all ranks of a part share: those of one attempt on this machine.
 pub struct PartContext<'a> {
@@ -72,7 +72,7 @@ pub struct PartContext<'a> {
     pub program_dir: &'a Path,
     /// The file with its pass; empty if it has none.
     pub pass: &'a str,
-    /// GPU UUIDs as [`in_order`] returns them.
+    /// GPU UUIDs as [`cuda_order`] returns them.
     pub gpus: &'a [String],
     /// As in [`Hardware`](super::machine::Hardware).
     pub rocr: &'a BTreeMap<String, String>,
@@ -85,7 +85,7 @@ pub struct PartContext<'a> {
 }
 
 /// `port`: 0 = not known before the barrier opens; [`master`] is then added later.
-pub fn of_rank(
+pub fn for_rank(
     machine: &PartContext,
     lease: &v1::DesiredLease,
     body: &v1::JobBody,
@@ -168,7 +168,7 @@ pub fn of_rank(
     }
     if body.attached.as_ref().is_some_and(|attached| attached.slurm) {
         let gpus = devices(machine, body, lease.gpu_uuids.clone());
-        ours.extend(slurm::of_start(lease, &gpus, crate::clock::wall_ms()));
+        ours.extend(slurm::start_variables(lease, &gpus, crate::clock::wall_ms()));
     }
     if !machine.rocr.is_empty() {
         ours.extend(rocm::variables(machine.rocr, &visible(lease, body, local)));
@@ -211,7 +211,7 @@ fn visible(lease: &v1::DesiredLease, body: &v1::JobBody, local: u32) -> Vec<Stri
 
 /// UUIDs of the machine's GPUs in the order in which CUDA numbers them. Empty if that order is not certain: a wrong
 /// number would be another job's GPU.
-pub fn in_order(gpus: &[v1::GpuFacts], simulated: bool) -> Vec<String> {
+pub fn cuda_order(gpus: &[v1::GpuFacts], simulated: bool) -> Vec<String> {
     let is_device = |name: &str| name.strip_prefix("nvidia").is_some_and(|number| number.parse::<u32>().is_ok());
     let devices = std::fs::read_dir("/dev").into_iter().flatten().flatten();
     let count = devices.filter(|entry| entry.file_name().to_str().is_some_and(is_device)).count();
@@ -242,10 +242,10 @@ fn inherited(machine: &PartContext) -> BTreeMap<String, String> {
     };
     let is_image = machine.image.is_some();
     if !is_image {
-        take(&mut env, &OF_THE_MACHINE);
+        take(&mut env, &NODE_VARIABLES);
     }
     match machine.user {
-        None => take(&mut env, &OF_THE_USER),
+        None => take(&mut env, &USER_VARIABLES),
         Some(user) => {
             env.insert("HOME".into(), user.home.to_string_lossy().into_owned());
             env.insert("SHELL".into(), user.shell.to_string_lossy().into_owned());
@@ -326,7 +326,7 @@ mod tests {
             inherited: &inherited,
             image: None,
         };
-        of_rank(&machine, &lease(), body, local, port).into_iter().collect()
+        for_rank(&machine, &lease(), body, local, port).into_iter().collect()
     }
 
     #[test]
@@ -357,19 +357,19 @@ mod tests {
     /// Clients tell users which of their values have no effect.
     #[test]
     fn the_lists_have_all_that_a_job_can_not_set() {
-        let own: Vec<(&str, &str)> = OURS.iter().chain(&OF_RANKS).map(|name| (*name, "own")).collect();
+        let own: Vec<(&str, &str)> = RESERVED_VARIABLES.iter().chain(&RANK_VARIABLES).map(|name| (*name, "own")).collect();
         let env = env(1, &own, None, 29_500);
         assert!(!env.values().any(|value| value == "own"), "{env:?}");
         let others = ["ARES_SERVER", "ARES_CA", "HOME", "LANG", "PATH", "PYTHONUNBUFFERED", "TMPDIR"];
         let ours = env.keys().map(String::as_str).filter(|name| !others.contains(name)).count();
-        assert_eq!(ours, OURS.len() + OF_RANKS.len(), "{env:?}");
+        assert_eq!(ours, RESERVED_VARIABLES.len() + RANK_VARIABLES.len(), "{env:?}");
     }
 
     #[test]
     fn a_job_calls_with_its_own_token_if_it_has_one() {
         let file = |own: &[(&str, &str)], pass| {
             let machine = PartContext { pass, ..bare() };
-            let env: BTreeMap<_, _> = of_rank(&machine, &lease(), &body(own), 0, 0).into_iter().collect();
+            let env: BTreeMap<_, _> = for_rank(&machine, &lease(), &body(own), 0, 0).into_iter().collect();
             env.get("ARES_TOKEN_FILE").cloned().unwrap_or_default()
         };
         assert_eq!((file(&[], "/d/pass").as_str(), file(&[], "").as_str()), ("/d/pass", ""));
@@ -430,7 +430,7 @@ mod tests {
         let devices = vec![("FPGAS".to_owned(), "1".to_owned()), ("ARES_NODE".to_owned(), "x".to_owned())];
         let machine = PartContext { rocr: &rocr, devices, ..bare() };
         let of = |body: &v1::JobBody| -> BTreeMap<String, String> {
-            of_rank(&machine, &lease(), body, 1, 0).into_iter().collect()
+            for_rank(&machine, &lease(), body, 1, 0).into_iter().collect()
         };
         let env = of(&body(&[("HIP_VISIBLE_DEVICES", "7")]));
         assert_eq!(
@@ -475,7 +475,7 @@ mod tests {
             PartContext { image: Some(&image), program_dir: Path::new("/d/bin"), inherited: &inherited, ..bare() };
         let container_env = pairs(&[("SEED", "container")]).into_iter().collect();
         let body = v1::JobBody { container_env, ..body(&[("LR", "job"), ("DATA", "job")]) };
-        let env: BTreeMap<_, _> = of_rank(&machine, &lease(), &body, 0, 0).into_iter().collect();
+        let env: BTreeMap<_, _> = for_rank(&machine, &lease(), &body, 0, 0).into_iter().collect();
         for (name, value) in [
             ("PATH", "/opt/bin"),
             ("LR", "image"),
@@ -495,7 +495,7 @@ mod tests {
         let body = body(&[(restore::VARIABLE, r#"{"3":"/old"}"#)]);
         for (task_index, own, wanted) in [(3, "", Some("/old")), (3, "/new", Some("/new")), (4, "", None)] {
             let lease = v1::DesiredLease { task_index, restore_from: own.into(), ..lease() };
-            let env: BTreeMap<_, _> = of_rank(&bare(), &lease, &body, 0, 0).into_iter().collect();
+            let env: BTreeMap<_, _> = for_rank(&bare(), &lease, &body, 0, 0).into_iter().collect();
             assert_eq!((env.get(RESTORE_FROM).map(String::as_str), env.get(restore::VARIABLE)), (wanted, None));
         }
     }
@@ -503,7 +503,7 @@ mod tests {
     #[test]
     fn a_job_without_gpus_sees_none() {
         let lease = v1::DesiredLease { ranks: 1, ..Default::default() };
-        let env: BTreeMap<_, _> = of_rank(&bare(), &lease, &body(&[]), 0, 1).into_iter().collect();
+        let env: BTreeMap<_, _> = for_rank(&bare(), &lease, &body(&[]), 0, 1).into_iter().collect();
         assert_eq!(env["CUDA_VISIBLE_DEVICES"], "");
         assert_eq!(env["PATH"], PATH);
         assert_eq!(env["WORLD_SIZE"], "1");

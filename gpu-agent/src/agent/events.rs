@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 
-use super::containers::Kind;
-use super::missing::Lack;
-use super::part::{Part, Rank};
+use super::containers::RuntimeKind;
+use super::missing::UnmetRequirement;
+use super::part::{Part, RankState};
 use crate::shim::rank::Failure;
 use crate::shim::record::Pid;
 
 /// What a registration reports of this machine's attempts.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Listing {
+pub struct AttemptListing {
     pub running: Vec<v1::RunningPart>,
     pub finished: Vec<v1::FinishedPart>,
     pub dead: Vec<u64>,
@@ -24,7 +24,7 @@ pub struct Listing {
 
 /// What an attempt's container has for its ranks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Root {
+pub struct ContainerRoot {
     /// The process that holds its file system.
     pub holder: Pid,
     /// Variables of the image.
@@ -36,7 +36,7 @@ pub struct Root {
 pub enum Container {
     /// Its image is not here yet.
     Fetching,
-    Made(Root),
+    Made(ContainerRoot),
     Failed(Failure),
 }
 
@@ -46,7 +46,7 @@ pub struct Launch {
     pub lease: v1::DesiredLease,
     pub body: v1::JobBody,
     /// Of its container; `None` = it has none.
-    pub root: Option<Root>,
+    pub root: Option<ContainerRoot>,
     /// ms of CLOCK_BOOTTIME.
     pub deadline: u64,
     /// Start at once; otherwise wait at the barrier.
@@ -84,17 +84,17 @@ pub enum Event {
     Launched {
         token: u64,
         port: u32,
-        ranks: Vec<Rank>,
+        ranks: Vec<RankState>,
     },
     Rank {
         token: u64,
         local: u32,
-        rank: Rank,
+        rank: RankState,
     },
     /// The attempt does not start here, since this machine lacks what it needs.
     Lacks {
         token: u64,
-        lack: Lack,
+        lack: UnmetRequirement,
     },
     /// Ranks that wait at the barrier can't reach the machine of rank 0.
     Apart {
@@ -114,7 +114,7 @@ pub enum Event {
     /// Other machines reach this one at another address now, which the next registration tells.
     Moved,
     /// The program by which this machine runs containers now, if it does. The next registration tells.
-    Equipped(Option<Kind>),
+    Equipped(Option<RuntimeKind>),
     /// One answer per item: the refusal, or empty = recorded.
     Reported(Vec<String>),
     /// The leader may or may not have recorded the report; `stale_epoch`: it was refused because a newer registration
@@ -126,7 +126,7 @@ pub enum Event {
 
 impl Event {
     /// The attempt, if this is news of its ranks.
-    pub fn of_ranks(&self) -> Option<u64> {
+    pub fn rank_event_token(&self) -> Option<u64> {
         match self {
             Self::Rank { token, .. } | Self::Launched { token, .. } => Some(*token),
             _ => None,
@@ -136,7 +136,7 @@ impl Event {
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    Register(Listing),
+    Register(AttemptListing),
     /// The leader of the present session does not answer: ask it after all other replicas.
     Doubt,
     /// Open a session with the leader, and close the present one.

@@ -18,8 +18,8 @@ use proto::v1::DesiredLease;
 use serde::{Deserialize, Serialize};
 
 use super::copied;
-use super::files::is_out_of_room;
-use crate::shim::record::{begin, fresh, settle, sync_dir};
+use super::files::is_out_of_space;
+use crate::shim::record::{create_temp, temp_path, commit_temp, sync_dir};
 
 const FILE: &str = "fence";
 /// Reserved space for the fence file: removed when the disk is full, and made again once there is room.
@@ -29,7 +29,7 @@ const VERSION: u32 = 1;
 
 /// A part that was started or prepared, and whose end the leader has not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Live {
+pub struct FenceEntry {
     pub job_id: u64,
     pub first_rank: u32,
     pub ranks: u32,
@@ -39,8 +39,8 @@ pub struct Live {
     pub devices: BTreeMap<String, u64>,
 }
 
-impl Live {
-    pub fn of(lease: &DesiredLease) -> Self {
+impl FenceEntry {
+    pub fn from_lease(lease: &DesiredLease) -> Self {
         Self {
             job_id: lease.job_id,
             first_rank: lease.first_rank,
@@ -52,7 +52,7 @@ impl Live {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Content {
+pub struct FenceState {
     /// The boot in which the file was last written.
     pub boot: String,
     /// Newest desired set acted on: (the cluster's generation, index).
@@ -64,7 +64,7 @@ pub struct Content {
     pub floor: u64,
     /// Highest token that each GPU has had.
     pub gpus: BTreeMap<String, u64>,
-    pub live: BTreeMap<u64, Live>,
+    pub live: BTreeMap<u64, FenceEntry>,
     /// The file was found damaged, and the leader has not been told yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_gaps: bool,
@@ -72,20 +72,20 @@ pub struct Content {
 
 /// The JSON of the file.
 #[derive(Serialize)]
-struct Written<'a> {
+struct FenceJson<'a> {
     #[serde(flatten)]
-    content: &'a Content,
+    content: &'a FenceState,
     file: &'a str,
 }
 
 /// What the file notes of itself; empty in that of release 0.1.0.
 #[derive(Deserialize)]
-struct Noted {
+struct FileStamp {
     #[serde(default)]
     file: String,
 }
 
-impl Content {
+impl FenceState {
     /// Whether this attempt may be started here; changes nothing.
     pub fn check(&self, token: u64, gpus: &[String]) -> Result<(), Refusal> {
         if self.live.contains_key(&token) {
@@ -107,7 +107,7 @@ impl Content {
     }
 
     /// Records the attempt. The file must be saved before the attempt starts.
-    pub fn add(&mut self, token: u64, live: Live) {
+    pub fn add(&mut self, token: u64, live: FenceEntry) {
         for gpu in &live.gpus {
             // An agent that starts adds attempts that it finds, also behind newer ones.
             let newest = self.gpus.entry(gpu.clone()).or_default();
@@ -126,7 +126,7 @@ impl Content {
 
 /// The state in which the file was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum FenceStatus {
     Intact,
     /// No file, in a directory that never had an agent.
     Fresh,
@@ -148,17 +148,17 @@ pub enum Refusal {
 
 pub struct Fence {
     pub dir: PathBuf,
-    pub content: Content,
+    pub content: FenceState,
     /// The mark of the next file, if its name is on disk.
     next: Option<String>,
 }
 
 impl Fence {
     /// `is_new`: the directory was just made. A damaged file is moved aside and logged as an error.
-    pub fn open(dir: &Path, boot: &str, is_new: bool) -> io::Result<(Self, Found)> {
+    pub fn open(dir: &Path, boot: &str, is_new: bool) -> io::Result<(Self, FenceStatus)> {
         let (path, newest) = (dir.join(FILE), newest(dir));
         if newest != path {
-            with_spare(dir, || settle(&path, &File::open(&newest)?, true))?;
+            with_spare(dir, || commit_temp(&path, &File::open(&newest)?, true))?;
         }
         let (content, found) = match fs::read(&path) {
             Ok(bytes) => match decode(&bytes) {
@@ -167,10 +167,10 @@ impl Fence {
                         file = %path.display(),
                         "the fence file was put back from a copy: the leader is told that more may have run here"
                     );
-                    (content, Found::Damaged)
+                    (content, FenceStatus::Damaged)
                 }
-                Ok((content, _)) if content.has_gaps => (content, Found::Damaged),
-                Ok((content, _)) => (content, Found::Intact),
+                Ok((content, _)) if content.has_gaps => (content, FenceStatus::Damaged),
+                Ok((content, _)) => (content, FenceStatus::Intact),
                 Err(what) => {
                     let aside = dir.join(format!("{FILE}.damaged-{}", crate::clock::wall_ms()));
                     fs::rename(&path, &aside)?;
@@ -178,19 +178,19 @@ impl Fence {
                         file = %path.display(), kept_as = %aside.display(), what,
                         "the fence file is damaged: the leader is told that attempts may run here unknown"
                     );
-                    (Content::default(), Found::Damaged)
+                    (FenceState::default(), FenceStatus::Damaged)
                 }
             },
-            Err(error) if error.kind() == io::ErrorKind::NotFound && is_new => (Content::default(), Found::Fresh),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && is_new => (FenceState::default(), FenceStatus::Fresh),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 tracing::error!(file = %path.display(), "the fence file is gone: the leader is told");
-                (Content::default(), Found::Damaged)
+                (FenceState::default(), FenceStatus::Damaged)
             }
             Err(error) => return Err(error),
         };
         let mut fence = Self { dir: dir.to_owned(), content, next: None };
         fence.content.boot = boot.to_owned();
-        fence.content.has_gaps = found == Found::Damaged;
+        fence.content.has_gaps = found == FenceStatus::Damaged;
         fence.save_if_room()?;
         Ok((fence, found))
     }
@@ -199,7 +199,7 @@ impl Fence {
     /// depends on the write.
     pub fn save_if_room(&mut self) -> io::Result<()> {
         match self.save() {
-            Err(error) if is_out_of_room(&error) => {
+            Err(error) if is_out_of_space(&error) => {
                 tracing::error!(dir = %self.dir.display(), %error, "the fence file is not written");
                 Ok(())
             }
@@ -213,7 +213,7 @@ impl Fence {
     }
 
     /// Records the attempt; [`Fence::save`] must follow before it starts.
-    pub fn add(&mut self, token: u64, live: Live) {
+    pub fn add(&mut self, token: u64, live: FenceEntry) {
         self.content.add(token, live);
     }
 
@@ -231,23 +231,23 @@ impl Fence {
     pub fn save(&mut self) -> io::Result<()> {
         let (path, next, syncs) = (self.path(), self.next.take(), !planted(Bug::FenceNotSynced));
         let write = || {
-            let mut file = begin(&path)?;
+            let mut file = create_temp(&path)?;
             let mark = copied::own_mark(&file)?;
             file.write_all(&encode(&self.content, &mark)?)?;
             if next != Some(mark) {
-                return settle(&path, &file, syncs);
+                return commit_temp(&path, &file, syncs);
             }
             file.sync_all()?;
-            settle(&path, &file, false)
+            commit_temp(&path, &file, false)
         };
         // Nothing starts after a write that failed, so the next agent must not go by it.
-        with_spare(&self.dir, write).inspect_err(|_| drop(fs::remove_file(fresh(&path))))
+        with_spare(&self.dir, write).inspect_err(|_| drop(fs::remove_file(temp_path(&path))))
     }
 
     /// Does one of the two syncs of the next save ahead.
     pub fn prepare(&mut self) -> io::Result<()> {
         if self.next.is_none() && !planted(Bug::FenceNotSynced) {
-            let mark = copied::own_mark(&begin(&self.path())?)?;
+            let mark = copied::own_mark(&create_temp(&self.path())?)?;
             sync_dir(&self.dir)?;
             self.next = Some(mark);
         }
@@ -258,14 +258,14 @@ impl Fence {
 /// The file of an agent's directory that has its newest fence.
 pub fn newest(dir: &Path) -> PathBuf {
     let path = dir.join(FILE);
-    let next = fresh(&path);
+    let next = temp_path(&path);
     if fs::read(&next).is_ok_and(|bytes| decode(&bytes).is_ok()) { next } else { path }
 }
 
 /// Writes a small file of this directory. On a full disk it gives up the reserved space, and tries again.
 pub fn with_spare(dir: &Path, write: impl Fn() -> io::Result<()>) -> io::Result<()> {
     match write() {
-        Err(error) if is_out_of_room(&error) && fs::remove_file(dir.join(SPARE)).is_ok() => write(),
+        Err(error) if is_out_of_space(&error) && fs::remove_file(dir.join(SPARE)).is_ok() => write(),
         other => other,
     }
 }
@@ -281,14 +281,14 @@ pub fn keep_spare(dir: &Path) {
     }
 }
 
-fn encode(content: &Content, file: &str) -> io::Result<Vec<u8>> {
-    let json = serde_json::to_vec(&Written { content, file })?;
+fn encode(content: &FenceState, file: &str) -> io::Result<Vec<u8>> {
+    let json = serde_json::to_vec(&FenceJson { content, file })?;
     let mut bytes = format!("ares-fence {VERSION} {:08x}\n", crc32fast::hash(&json)).into_bytes();
     bytes.extend(json);
     Ok(bytes)
 }
 
-fn decode(bytes: &[u8]) -> Result<(Content, Noted), String> {
+fn decode(bytes: &[u8]) -> Result<(FenceState, FileStamp), String> {
     let end = bytes.iter().position(|byte| *byte == b'\n').ok_or("no header line")?;
     let header = std::str::from_utf8(&bytes[..end]).map_err(|_| "the header is not text")?;
     let json = &bytes[end + 1..];
@@ -306,21 +306,21 @@ mod tests {
 
     use super::*;
 
-    fn live(gpus: &[&str]) -> Live {
+    fn live(gpus: &[&str]) -> FenceEntry {
         let gpus = gpus.iter().map(|gpu| (*gpu).to_owned()).collect();
-        Live { job_id: 1, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new() }
+        FenceEntry { job_id: 1, first_rank: 0, ranks: 1, gpus, devices: BTreeMap::new() }
     }
 
     #[test]
     fn a_token_is_started_once_over_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let (mut fence, found) = Fence::open(dir.path(), "b1", true).unwrap();
-        assert_eq!(found, Found::Fresh);
+        assert_eq!(found, FenceStatus::Fresh);
         fence.check(7, &["g0".into()]).unwrap();
         fence.add(7, live(&["g0"]));
         fence.save().unwrap();
         let (mut fence, found) = Fence::open(dir.path(), "b1", false).unwrap();
-        assert_eq!(found, Found::Intact);
+        assert_eq!(found, FenceStatus::Intact);
         assert_eq!(fence.check(7, &["g0".into()]), Err(Refusal::StartedBefore { token: 7 }));
         fence.forget(7);
         assert_eq!(fence.check(7, &["g0".into()]), Err(Refusal::StartedBefore { token: 7 }));
@@ -337,9 +337,9 @@ mod tests {
         fence.prepare().unwrap();
         fence.add(7, live(&["g0"]));
         fence.save().unwrap();
-        fs::rename(&path, fresh(&path)).unwrap();
+        fs::rename(&path, temp_path(&path)).unwrap();
         fs::rename(older, &path).unwrap();
-        fresh(&path)
+        temp_path(&path)
     }
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
         cut_before_the_rename(dir.path());
         for _ in 0..2 {
             let (mut fence, found) = Fence::open(dir.path(), "b2", false).unwrap();
-            assert_eq!((found, fence.check(7, &[])), (Found::Intact, Err(Refusal::StartedBefore { token: 7 })));
+            assert_eq!((found, fence.check(7, &[])), (FenceStatus::Intact, Err(Refusal::StartedBefore { token: 7 })));
             fence.prepare().unwrap();
         }
     }
@@ -359,7 +359,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             File::options().write(true).open(cut_before_the_rename(dir.path())).unwrap().set_len(length).unwrap();
             let (fence, found) = Fence::open(dir.path(), "b2", false).unwrap();
-            assert_eq!((found, fence.content.max_token), (Found::Intact, 0));
+            assert_eq!((found, fence.content.max_token), (FenceStatus::Intact, 0));
         }
     }
 
@@ -371,7 +371,7 @@ mod tests {
         std::thread::sleep(std::time::Duration::from_millis(30));
         fs::copy(&next, &copy).unwrap();
         fs::rename(copy, next).unwrap();
-        assert_eq!(Fence::open(dir.path(), "b2", false).unwrap().1, Found::Damaged);
+        assert_eq!(Fence::open(dir.path(), "b2", false).unwrap().1, FenceStatus::Damaged);
     }
 
     #[test]
@@ -379,11 +379,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (mut fence, _) = Fence::open(dir.path(), "b1", true).unwrap();
         fence.prepare().unwrap();
-        fs::remove_file(fresh(&fence.path())).unwrap();
+        fs::remove_file(temp_path(&fence.path())).unwrap();
         fence.add(7, live(&[]));
         fence.save().unwrap();
         let (fence, found) = Fence::open(dir.path(), "b1", false).unwrap();
-        assert_eq!((found, fence.content.max_token), (Found::Intact, 7));
+        assert_eq!((found, fence.content.max_token), (FenceStatus::Intact, 7));
     }
 
     #[test]
@@ -399,7 +399,7 @@ mod tests {
 
     #[test]
     fn an_attempt_that_is_found_takes_no_gpu_back_from_a_newer_one() {
-        let mut content = Content::default();
+        let mut content = FenceState::default();
         content.add(9, live(&["g0"]));
         content.add(7, live(&["g0", "g1"]));
         assert!(matches!(content.check(8, &["g0".into()]), Err(Refusal::GpuNewer { newer: 9, .. })));
@@ -418,7 +418,7 @@ mod tests {
         bytes[last] ^= 1;
         fs::write(&path, bytes).unwrap();
         let (fence, found) = Fence::open(dir.path(), "b1", false).unwrap();
-        assert_eq!(found, Found::Damaged);
+        assert_eq!(found, FenceStatus::Damaged);
         assert!(fence.content.live.is_empty());
         let kept = fs::read_dir(dir.path()).unwrap().flatten();
         assert!(kept.into_iter().any(|entry| entry.file_name().to_string_lossy().contains("damaged")));
@@ -427,14 +427,14 @@ mod tests {
     #[test]
     fn a_file_that_vanished_from_a_used_directory_is_told() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(Fence::open(dir.path(), "b1", false).unwrap().1, Found::Damaged);
+        assert_eq!(Fence::open(dir.path(), "b1", false).unwrap().1, FenceStatus::Damaged);
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
         #[test]
         fn no_flipped_bit_is_taken_for_content(at in 0usize..4_096, bit in 0u8..8) {
-            let mut content = Content { boot: "b".into(), max_token: 9, ..Content::default() };
+            let mut content = FenceState { boot: "b".into(), max_token: 9, ..FenceState::default() };
             content.live.insert(9, live(&["g0", "g1"]));
             let mut bytes = encode(&content, "1 2").unwrap();
             let at = at % bytes.len();

@@ -12,8 +12,8 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Notify;
 
 /// An operation that takes longer than this hangs.
-const HANGS: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(500);
+const HANG_TIMEOUT: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Threads for tasks that may wait for a file.
 const THREADS: usize = 4;
 
@@ -37,17 +37,17 @@ struct State {
 
 /// The operations under way. Clones share them.
 #[derive(Clone, Default)]
-pub struct Files(Arc<Mutex<State>>);
+pub struct IoWatchdog(Arc<Mutex<State>>);
 
 /// An operation under way; it ends when this is dropped.
-pub struct UnderWay {
-    files: Files,
+pub struct OperationGuard {
+    files: IoWatchdog,
     number: u64,
 }
 
-impl Files {
+impl IoWatchdog {
     /// Starts a thread that looks for hanging operations. The thread ends with the last clone.
-    pub fn watched() -> io::Result<Self> {
+    pub fn start() -> io::Result<Self> {
         let files = Self::default();
         let state = Arc::downgrade(&files.0);
         std::thread::Builder::new().name("files".into()).spawn(move || watch(&state))?;
@@ -55,29 +55,29 @@ impl Files {
     }
 
     /// `what` begins a sentence, such as "writing the fence file".
-    pub fn begin(&self, what: &'static str, path: &Path) -> UnderWay {
+    pub fn begin(&self, what: &'static str, path: &Path) -> OperationGuard {
         let mut state = self.lock();
         let number = state.next;
         state.next += 1;
         let operation = Operation { what, path: path.to_owned(), since: Instant::now(), said: false };
         state.under_way.insert(number, operation);
-        UnderWay { files: self.clone(), number }
+        OperationGuard { files: self.clone(), number }
     }
 
     /// The operation that hangs, with its path.
-    pub fn hangs(&self) -> Option<String> {
+    pub fn hung_operation(&self) -> Option<String> {
         self.lock().hangs.clone()
     }
 
     /// Why the agent's directory takes no writes: its file system turned read-only, or is gone.
-    pub fn refuses(&self) -> Option<String> {
+    pub fn write_error(&self) -> Option<String> {
         self.lock().refuses.clone()
     }
 
     /// Records how the latest write to the agent's directory went. A full disk is reported elsewhere
     /// ([`super::caretaker`]).
-    pub fn wrote(&self, written: &io::Result<()>) {
-        let refuses = written.as_ref().err().filter(|error| !is_out_of_room(error)).map(ToString::to_string);
+    pub fn record_write(&self, written: &io::Result<()>) {
+        let refuses = written.as_ref().err().filter(|error| !is_out_of_space(error)).map(ToString::to_string);
         let mut state = self.lock();
         match (&refuses, &state.refuses) {
             (Some(error), None) => tracing::error!(
@@ -94,14 +94,14 @@ impl Files {
     }
 
     /// Sets what is notified when `hangs` or `refuses` changes.
-    pub fn tell(&self, told: Arc<Notify>) {
+    pub fn subscribe(&self, told: Arc<Notify>) {
         self.lock().told = Some(told);
     }
 
     fn look(&self) {
         let mut state = self.lock();
         for operation in state.under_way.values_mut() {
-            if !operation.said && operation.since.elapsed() >= HANGS {
+            if !operation.said && operation.since.elapsed() >= HANG_TIMEOUT {
                 operation.said = true;
                 tracing::error!(
                     path = %operation.path.display(),
@@ -130,11 +130,11 @@ impl Files {
     }
 }
 
-pub fn is_out_of_room(error: &io::Error) -> bool {
+pub fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-impl Drop for UnderWay {
+impl Drop for OperationGuard {
     fn drop(&mut self) {
         self.files.lock().under_way.remove(&self.number);
     }
@@ -142,25 +142,25 @@ impl Drop for UnderWay {
 
 fn watch(state: &Weak<Mutex<State>>) {
     while let Some(state) = state.upgrade() {
-        Files(state).look();
-        std::thread::sleep(LOOK);
+        IoWatchdog(state).look();
+        std::thread::sleep(CHECK_INTERVAL);
     }
 }
 
 /// A runtime of its own for tasks that may wait for a file, so that heartbeats never wait for them.
-pub struct Lane {
+pub struct IoRuntime {
     pub handle: Handle,
     runtime: Option<Runtime>,
 }
 
-impl Lane {
+impl IoRuntime {
     pub fn open() -> io::Result<Self> {
         let runtime = Builder::new_multi_thread().worker_threads(THREADS).thread_name("files").enable_all().build()?;
         Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
 }
 
-impl Drop for Lane {
+impl Drop for IoRuntime {
     /// Does not wait for tasks that hang.
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
@@ -175,17 +175,17 @@ mod tests {
 
     #[test]
     fn an_operation_that_takes_long_is_told_until_it_is_over() {
-        let files = Files::default();
+        let files = IoWatchdog::default();
         let under_way = files.begin("writing the fence file", Path::new("/d/fence"));
         files.look();
-        assert_eq!(files.hangs(), None);
+        assert_eq!(files.hung_operation(), None);
         for operation in files.lock().under_way.values_mut() {
-            operation.since = Instant::now().checked_sub(HANGS).unwrap();
+            operation.since = Instant::now().checked_sub(HANG_TIMEOUT).unwrap();
         }
         files.look();
-        assert_eq!(files.hangs().unwrap(), "writing the fence file hangs (/d/fence)");
+        assert_eq!(files.hung_operation().unwrap(), "writing the fence file hangs (/d/fence)");
         drop(under_way);
         files.look();
-        assert_eq!(files.hangs(), None);
+        assert_eq!(files.hung_operation(), None);
     }
 }

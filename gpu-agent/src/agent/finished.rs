@@ -15,11 +15,11 @@ pub struct Finished {
 }
 
 impl Finished {
-    pub fn of(part: &Part, now: u64) -> Self {
+    pub fn from_part(part: &Part, now: u64) -> Self {
         Self { exits: part.exits(now), consumed: part.consumed(), started_ago_ms: part.started_ago_ms(now), at: now }
     }
 
-    pub fn told(&self, token: u64, now: u64) -> v1::FinishedPart {
+    pub fn to_proto(&self, token: u64, now: u64) -> v1::FinishedPart {
         let (exits, consumed) = (self.exits.clone(), Some(self.consumed));
         let mut part = v1::FinishedPart { token, exits, consumed, started_ago_ms: self.started_ago_ms };
         ages::age_finished(&mut part, now.saturating_sub(self.at));

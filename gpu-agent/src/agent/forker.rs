@@ -16,16 +16,16 @@ use rustix::net::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::shim::forker::{FORKER, REQUEST, Request};
+use crate::shim::forker::{ZYGOTE_FLAG, MAX_REQUEST_BYTES, Request};
 
 /// How long it has to become ready, and to take a request while many wait.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Wait after one could not be started.
-const AGAIN: Duration = Duration::from_secs(60);
+const RESTART_DELAY: Duration = Duration::from_secs(60);
 
 /// Clones share the process.
 #[derive(Clone)]
-pub struct Forker {
+pub struct Zygote {
     shim: Arc<[OsString]>,
     state: Arc<Mutex<State>>,
 }
@@ -43,7 +43,7 @@ struct Running {
     child: Child,
 }
 
-impl Forker {
+impl Zygote {
     /// `shim`: how shims are started. The process is made when it is first needed.
     pub fn new(shim: &[OsString]) -> Self {
         Self { shim: shim.into(), state: Arc::default() }
@@ -54,15 +54,15 @@ impl Forker {
     }
 
     /// False = no process has got the request. May block.
-    pub fn ask(&self, request: &Request, files: &[BorrowedFd<'_>]) -> bool {
-        let Some(packet) = request.packet().ok().filter(|packet| packet.len() <= REQUEST) else {
+    pub fn submit(&self, request: &Request, files: &[BorrowedFd<'_>]) -> bool {
+        let Some(packet) = request.packet().ok().filter(|packet| packet.len() <= MAX_REQUEST_BYTES) else {
             return false;
         };
         let mut state = self.lock();
         state.ending.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
         // The second time for one that was killed.
         for _ in 0..2 {
-            if state.running.is_none() && state.failed.is_none_or(|at| at.elapsed() > AGAIN) {
+            if state.running.is_none() && state.failed.is_none_or(|at| at.elapsed() > RESTART_DELAY) {
                 let started = self.start(&mut state.ending);
                 let started = started.inspect_err(|error| tracing::debug!(%error, "no forker: each shim starts anew"));
                 (state.failed, state.running) = (started.is_err().then(Instant::now), started.ok());
@@ -95,10 +95,10 @@ impl Forker {
     fn start(&self, ending: &mut Vec<Child>) -> io::Result<Running> {
         let (socket, theirs) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
         for way in [Timeout::Send, Timeout::Recv] {
-            set_socket_timeout(&socket, way, Some(PATIENCE))?;
+            set_socket_timeout(&socket, way, Some(REQUEST_TIMEOUT))?;
         }
         let mut command = Command::new(&self.shim[0]);
-        command.args(&self.shim[1..]).arg(FORKER).stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
+        command.args(&self.shim[1..]).arg(ZYGOTE_FLAG).stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
         // Otherwise the C library of each fork looks up the same functions anew. Jobs don't inherit it.
         let child = command.env("LD_BIND_NOW", "1").spawn()?;
         drop(command);

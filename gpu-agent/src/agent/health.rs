@@ -3,11 +3,11 @@
 
 use proto::v1;
 
-use crate::discovery::xid::{Action, Step};
+use crate::discovery::xid::{Action, Remedy};
 use crate::discovery::{Fault, HealthEvent};
 
 /// What follows from an event for its GPU; `None` if it concerns only the program. The other GPUs go on.
-pub fn fact(event: &HealthEvent) -> Option<v1::GpuHealthFact> {
+pub fn from_event(event: &HealthEvent) -> Option<v1::GpuHealthFact> {
     let actions = event.judgement.actions;
     let any = |wanted: &[Action]| wanted.iter().any(|action| actions.contains(*action));
     let xid = if let Fault::Xid { code, .. } = event.what { code } else { 0 };
@@ -28,7 +28,7 @@ pub fn fact(event: &HealthEvent) -> Option<v1::GpuHealthFact> {
         0 => event.judgement.meaning.to_owned(),
         xid => format!("XID {xid}: {}", event.judgement.meaning),
     };
-    let then = event.judgement.step().map(|step| format!("; {}", step.told(&event.gpu_uuid)));
+    let then = event.judgement.remedy().map(|step| format!("; {}", step.instruction(&event.gpu_uuid)));
     Some(v1::GpuHealthFact {
         slot: event.slot,
         gpu_uuid: event.gpu_uuid.clone(),
@@ -40,14 +40,14 @@ pub fn fact(event: &HealthEvent) -> Option<v1::GpuHealthFact> {
 }
 
 /// The fact on a GPU that failed a test: an operator must look at it. `None`: it is none of the machine's.
-pub fn failed(gpus: &[v1::GpuFacts], gpu: &str, why: &str) -> Option<v1::GpuHealthFact> {
+pub fn from_failed_test(gpus: &[v1::GpuFacts], gpu: &str, why: &str) -> Option<v1::GpuHealthFact> {
     let slot = gpus.iter().position(|known| known.uuid == gpu)?;
-    let reason = format!("{why}; {}", Step::Reset.told(gpu));
+    let reason = format!("{why}; {}", Remedy::Reset.instruction(gpu));
     Some(v1::GpuHealthFact {
         slot: slot as u32,
         gpu_uuid: gpu.to_owned(),
         health: "QUARANTINED".into(),
-        reason: reason.chars().take(REASON_CHARS).collect(),
+        reason: reason.chars().take(MAX_REASON_CHARS).collect(),
         ..Default::default()
     })
 }
@@ -65,7 +65,7 @@ pub const REMAP_PENDING: &str = "REMAP_PENDING";
 pub const NVLINK_DOWN: &str = "NVLINK_DOWN";
 pub const NO_FABRIC: &str = "NO_FABRIC";
 pub const DIRTY: &str = "DIRTY";
-const OURS: [&str; 12] = [
+const AGENT_REASONS: [&str; 12] = [
     DISK_FULL,
     DISK_HANGS,
     READ_ONLY,
@@ -83,20 +83,20 @@ const OURS: [&str; 12] = [
 pub const CHECK_FAILED: &str = "CHECK_FAILED";
 pub const DIR_CLOSED: &str = "DIR_CLOSED";
 /// Characters of a reason that the leader keeps.
-const REASON_CHARS: usize = 256;
+const MAX_REASON_CHARS: usize = 256;
 
 fn is_ours(reason: &str) -> bool {
-    OURS.iter().any(|word| reason.starts_with(word))
+    AGENT_REASONS.iter().any(|word| reason.starts_with(word))
 }
 
-/// Whether it is one of [`of_machine`], which the next of these outdates.
-pub fn is_passing(fact: &v1::GpuHealthFact) -> bool {
+/// Whether it is one of [`from_node_state`], which the next of these outdates.
+pub fn is_transient(fact: &v1::GpuHealthFact) -> bool {
     !fact.end_lease && (fact.health == "OK" || is_ours(&fact.reason))
 }
 
 /// The word on a GPU by its trouble alone. `why`: the reason for which it gets no new work, if it has no fault.
 fn by_trouble((slot, gpu): (usize, &v1::GpuFacts), why: Option<String>) -> v1::GpuHealthFact {
-    let reason: String = why.unwrap_or_default().chars().take(REASON_CHARS).collect();
+    let reason: String = why.unwrap_or_default().chars().take(MAX_REASON_CHARS).collect();
     let health = match reason.as_str() {
         "" => "OK",
         why if why.starts_with(DIRTY) => "DIRTY",
@@ -117,7 +117,7 @@ fn has_fault(gpu: &v1::GpuFacts) -> bool {
 
 /// Facts that follow from the machine's state. `why` returns the reason for which a healthy GPU gets no new work.
 /// Running jobs go on.
-pub fn of_machine(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<String>) -> Vec<v1::GpuHealthFact> {
+pub fn from_node_state(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<String>) -> Vec<v1::GpuHealthFact> {
     let news = |(slot, gpu): (usize, &v1::GpuFacts)| {
         Some(by_trouble((slot, gpu), why(gpu))).filter(|fact| fact.health != gpu.health || fact.reason != gpu.reason)
     };
@@ -125,7 +125,7 @@ pub fn of_machine(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<S
 }
 
 /// All such reasons that there are now, new or not. Those beside a fault count once an operator has ended it.
-pub fn troubles(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<String>) -> Vec<v1::GpuHealthFact> {
+pub fn transient_conditions(gpus: &[v1::GpuFacts], why: impl Fn(&v1::GpuFacts) -> Option<String>) -> Vec<v1::GpuHealthFact> {
     gpus.iter().enumerate().filter_map(|(slot, gpu)| Some(by_trouble((slot, gpu), Some(why(gpu)?)))).collect()
 }
 
@@ -156,12 +156,12 @@ mod tests {
         vec![gpu("GPU-a"), gpu("GPU-b")]
     }
 
-    fn of(what: Fault, judgement: xid::Judgement) -> Option<v1::GpuHealthFact> {
-        fact(&HealthEvent { gpu_uuid: "GPU-b".into(), slot: 1, what, judgement })
+    fn of(what: Fault, judgement: xid::Diagnosis) -> Option<v1::GpuHealthFact> {
+        from_event(&HealthEvent { gpu_uuid: "GPU-b".into(), slot: 1, what, judgement })
     }
 
     fn xid_of(code: u32) -> Option<v1::GpuHealthFact> {
-        of(Fault::Xid { code, pid: None }, xid::judge(code))
+        of(Fault::Xid { code, pid: None }, xid::diagnose(code))
     }
 
     #[test]
@@ -174,16 +174,16 @@ mod tests {
         let fact = xid_of(48).unwrap();
         assert_eq!((fact.health.as_str(), fact.end_lease, fact.xid), ("QUARANTINED", true, 48));
         assert_eq!(fact.reason, "XID 48: double-bit memory error; reset it: nvidia-smi -r -i GPU-b");
-        let fact = of(Fault::Memory, xid::WORN).unwrap();
+        let fact = of(Fault::Memory, xid::REMAP_FAILED).unwrap();
         assert_eq!((fact.health.as_str(), fact.end_lease), ("QUARANTINED", false));
         assert!(fact.reason.ends_with("have it replaced (RMA)"), "{}", fact.reason);
     }
 
     #[test]
     fn a_gpu_that_failed_a_test_is_set_aside() {
-        let fact = failed(&gpus(), "GPU-b", &"x".repeat(400)).unwrap();
-        assert_eq!((fact.slot, fact.health.as_str(), fact.reason.len()), (1, "QUARANTINED", REASON_CHARS));
-        assert_eq!(failed(&gpus(), "GPU-c", "it does not answer"), None);
+        let fact = from_failed_test(&gpus(), "GPU-b", &"x".repeat(400)).unwrap();
+        assert_eq!((fact.slot, fact.health.as_str(), fact.reason.len()), (1, "QUARANTINED", MAX_REASON_CHARS));
+        assert_eq!(from_failed_test(&gpus(), "GPU-c", "it does not answer"), None);
     }
 
     #[test]
@@ -191,7 +191,7 @@ mod tests {
         let mut record = gpus();
         record[1].health = "QUARANTINED".into();
         let of_disk = |full: bool, record: &[v1::GpuFacts]| {
-            of_machine(record, |_| full.then(|| format!("{DISK_FULL}: the disk is full")))
+            from_node_state(record, |_| full.then(|| format!("{DISK_FULL}: the disk is full")))
         };
         let facts = of_disk(true, &record);
         assert_eq!(facts.len(), 1);
@@ -200,7 +200,7 @@ mod tests {
         );
         remember(&mut record, &facts);
         assert_eq!(of_disk(true, &record), vec![]);
-        let hangs = of_machine(&record, |_| Some(format!("{DISK_HANGS}: the disk hangs")));
+        let hangs = from_node_state(&record, |_| Some(format!("{DISK_HANGS}: the disk hangs")));
         assert!(hangs.len() == 1 && hangs[0].reason.starts_with("DISK_HANGS"), "another reason is told: {hangs:?}");
         let room = of_disk(false, &record);
         remember(&mut record, &room);
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn what_is_left_on_a_gpu_has_a_word_of_its_own() {
-        let left = of_machine(&gpus(), |gpu| (gpu.uuid == "GPU-a").then(|| format!("{DIRTY}: 900 MiB are in use")));
+        let left = from_node_state(&gpus(), |gpu| (gpu.uuid == "GPU-a").then(|| format!("{DIRTY}: 900 MiB are in use")));
         assert_eq!((left.len(), left[0].health.as_str()), (1, "DIRTY"));
     }
 }

@@ -3,29 +3,29 @@
 
 use proto::v1::GpuHealthFact;
 
-use super::health::is_passing;
+use super::health::is_transient;
 
 /// How often troubles are told again, in ms: a new leader needs them for what an operator brings back into service.
-const AGAIN_MS: u64 = 5_000;
+const RESEND_INTERVAL_MS: u64 = 5_000;
 
 /// Why a machine can take no new work: a fixed word, and an explanation. `None` = it can.
-pub type Unfit = Option<(&'static str, String)>;
+pub type UnfitReason = Option<(&'static str, String)>;
 
 /// What holds now, and passes by itself.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Passing {
-    pub unfit: Unfit,
+pub struct TransientState {
+    pub unfit: UnfitReason,
     /// Of GPUs.
     pub troubles: Vec<GpuHealthFact>,
 }
 
 #[derive(Default)]
 pub struct HealthReports {
-    pub passing: Passing,
+    pub passing: TransientState,
     waiting: Vec<GpuHealthFact>,
     under_way: Option<Vec<GpuHealthFact>>,
     /// The epoch of the last report and what held then, unless it failed.
-    told: Option<(u64, Passing)>,
+    told: Option<(u64, TransientState)>,
     /// When it is repeated, in ms of CLOCK_BOOTTIME.
     again: Option<u64>,
     had_trouble: bool,
@@ -35,16 +35,16 @@ impl HealthReports {
     /// What passes by itself takes the place of its like, so few facts wait however long the leader is away.
     pub fn add(&mut self, facts: Vec<GpuHealthFact>) {
         for fact in facts {
-            if is_passing(&fact) {
-                self.waiting.retain(|older| older.gpu_uuid != fact.gpu_uuid || !is_passing(older));
+            if is_transient(&fact) {
+                self.waiting.retain(|older| older.gpu_uuid != fact.gpu_uuid || !is_transient(older));
             }
             self.waiting.push(fact);
         }
     }
 
     /// The faults that no leader is known to have heard of.
-    pub fn unheard(&self) -> impl Iterator<Item = &GpuHealthFact> {
-        self.under_way.iter().flatten().chain(&self.waiting).filter(|fact| !is_passing(fact))
+    pub fn unreported_faults(&self) -> impl Iterator<Item = &GpuHealthFact> {
+        self.under_way.iter().flatten().chain(&self.waiting).filter(|fact| !is_transient(fact))
     }
 
     /// The facts of a report that is to be sent now, with what is [passing](Self::passing); `None` = none is.
@@ -55,15 +55,15 @@ impl HealthReports {
             return None;
         }
         // The end of a trouble is told twice: a call that was given up, or an operator's word, may have entered it once more.
-        let has_trouble = self.passing != Passing::default();
+        let has_trouble = self.passing != TransientState::default();
         let had_trouble = std::mem::replace(&mut self.had_trouble, has_trouble);
-        self.again = (has_trouble || had_trouble).then_some(now + AGAIN_MS);
+        self.again = (has_trouble || had_trouble).then_some(now + RESEND_INTERVAL_MS);
         self.told = Some((epoch, self.passing.clone()));
         Some(self.under_way.insert(std::mem::take(&mut self.waiting)).clone())
     }
 
     /// Makes a repetition due at once, since another replica may lead now.
-    pub fn hasten(&mut self) {
+    pub fn resend_now(&mut self) {
         self.again = self.again.map(|_| 0);
     }
 
@@ -118,7 +118,7 @@ mod tests {
     /// What the agent or the leader knows.
     #[derive(Debug, Default, PartialEq)]
     struct View {
-        unfit: Unfit,
+        unfit: UnfitReason,
         gpus: [Option<GpuHealthFact>; GPUS],
         /// Each by its number.
         faults: std::collections::BTreeSet<u32>,
@@ -139,7 +139,7 @@ mod tests {
         for second in 0..60 {
             reports.passing.troubles = (10..22).contains(&second).then(GpuHealthFact::default).into_iter().collect();
             if [5, 16].contains(&second) {
-                reports.hasten();
+                reports.resend_now();
             }
             if reports.next(1, second * 1_000).is_some() {
                 told_at.push(second);
@@ -155,7 +155,7 @@ mod tests {
         #[test]
         fn the_leader_ends_with_the_agents_view_and_has_heard_each_fault(steps in prop::collection::vec(step(), 0..40)) {
             let (mut reports, mut agent, mut leader) = (HealthReports::default(), View::default(), View::default());
-            let mut sent: Option<(Unfit, Vec<GpuHealthFact>)> = None;
+            let mut sent: Option<(UnfitReason, Vec<GpuHealthFact>)> = None;
             for (number, step) in (0..).zip(steps.into_iter().chain([Step::Heard, Step::Heard])) {
                 match step {
                     Step::Gpu { gpu, state } => {

@@ -10,17 +10,17 @@ use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
 
 use super::ages;
-use super::attempts::{Attempts, Kept};
+use super::attempts::{Attempts, AttemptRecord};
 use super::checkpoint_relay::CheckpointRelay;
 use super::finished::Finished;
-use super::part::{Part, Rank};
+use super::part::{Part, RankState};
 use crate::checkpoint_log::CheckpointLog;
 use crate::clock::{boot_ms, wall_ms};
-use crate::shim::record::{Ended, Outcome, is_damaged, is_gone};
+use crate::shim::record::{ExitRecord, Outcome, is_damaged, is_gone};
 
 /// A page becomes one command of the Raft log, whose size is limited.
-const PAGE_PARTS: usize = 64;
-const PAGE_RANKS: u32 = 4_096;
+const MAX_PAGE_PARTS: usize = 64;
+const MAX_PAGE_RANKS: u32 = 4_096;
 
 /// What a restored cluster needs, beyond the fence file's entry, to rebuild the attempt's lease.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub struct Grant {
 }
 
 impl Grant {
-    pub fn of(lease: &v1::DesiredLease) -> Self {
+    pub fn from_lease(lease: &v1::DesiredLease) -> Self {
         let v1::DesiredLease { attempt, nodes, mem_mib, .. } = *lease;
         Self { attempt, nodes, cores_by_numa: lease.cores_by_numa.clone(), mem_mib }
     }
@@ -102,8 +102,8 @@ impl History {
             let fill = move |history: &Self| {
                 let ranks =
                     |parts: &[v1::PastPart]| parts.iter().flat_map(|it| &it.lease).map(|it| it.ranks).sum::<u32>();
-                while page.parts.len() < PAGE_PARTS
-                    && ranks(&page.parts) < PAGE_RANKS
+                while page.parts.len() < MAX_PAGE_PARTS
+                    && ranks(&page.parts) < MAX_PAGE_RANKS
                     && let Some(token) = tokens.next()
                 {
                     page.parts.extend(history.read(token, unsettled.get(&token))?);
@@ -131,7 +131,7 @@ impl History {
 
     /// `None` if the attempt has no record.
     fn read(&self, token: u64, unsettled: Option<&Part>) -> io::Result<Option<v1::PastPart>> {
-        let Some(Kept { live, grant, ttl_ms, .. }) = if_intact(self.attempts.kept(token))? else { return Ok(None) };
+        let Some(AttemptRecord { live, grant, ttl_ms, .. }) = if_intact(self.attempts.read_record(token))? else { return Ok(None) };
         let Grant { attempt, nodes, cores_by_numa, mem_mib } = grant.unwrap_or_default();
         let lease = v1::DesiredLease {
             token,
@@ -151,25 +151,25 @@ impl History {
             Some(part) => (part.clone(), boot_ms()),
             None => (self.settled(&lease)?, wall_ms()),
         };
-        let newest = CheckpointLog::of(&self.attempts.dir(token)).newest().unwrap_or_default();
+        let newest = CheckpointLog::in_dir(&self.attempts.dir(token)).newest().unwrap_or_default();
         let (checkpoint, checkpoint_step) = newest.map(|(it, _)| (it.path, it.step)).unwrap_or_default();
         let (progress, is_running) =
-            (Some(Finished::of(&part, now).told(token, now)), part.is_alive() && part.has_started());
+            (Some(Finished::from_part(&part, now).to_proto(token, now)), part.is_alive() && part.has_started());
         Ok(Some(v1::PastPart { lease: Some(lease), progress, is_running, checkpoint, checkpoint_step }))
     }
 
     /// Its times are wall times, since it may have run in an earlier boot.
     fn settled(&self, lease: &v1::DesiredLease) -> io::Result<Part> {
-        let mut part = Part::new(lease, Rank::Vanished);
+        let mut part = Part::new(lease, RankState::Vanished);
         for (number, rank) in (lease.first_rank..).zip(&mut part.ranks) {
-            if let Some(mut ended) = if_intact(Ended::read(&self.attempts.rank_dir(lease.token, number)))?.flatten() {
+            if let Some(mut ended) = if_intact(ExitRecord::read(&self.attempts.rank_dir(lease.token, number)))?.flatten() {
                 if let Outcome::Exited { at, .. } = &mut ended.outcome {
                     *at = ended.wall_ms;
                 }
-                *rank = Rank::Ended(ended.outcome);
+                *rank = RankState::Ended(ended.outcome);
             }
         }
-        part.date_start(part.ranks.iter().filter_map(Rank::started_at).max().unwrap_or(0));
+        part.date_start(part.ranks.iter().filter_map(RankState::started_at).max().unwrap_or(0));
         Ok(part)
     }
 }

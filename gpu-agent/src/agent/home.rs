@@ -10,9 +10,9 @@ use proto::names;
 use super::Options;
 
 /// Time between two checks.
-const EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-pub struct Home {
+pub struct AdvertisedAddress {
     /// `None` = loopback, or a host that the user named.
     address: Option<IpAddr>,
     /// The agent listens on all addresses of the machine, so that it is reached at a new one, too.
@@ -20,9 +20,9 @@ pub struct Home {
     looked: Option<(Instant, bool)>,
 }
 
-impl Home {
-    /// `host`: as [`host_of`] found it.
-    pub fn of(options: &Options, host: &str) -> Self {
+impl AdvertisedAddress {
+    /// `host`: as [`advertised_host`] found it.
+    pub fn new(options: &Options, host: &str) -> Self {
         let (listens, is_named) = (options.listen.ip(), options.advertise.is_some());
         let found: Option<IpAddr> = host.parse().ok().filter(|_| !is_named);
         Self::at(found.unwrap_or(listens), listens.is_unspecified() && !is_named)
@@ -35,7 +35,7 @@ impl Home {
 
     pub fn is_gone(&mut self) -> bool {
         let Some(address) = self.address else { return false };
-        if let Some((_, gone)) = self.looked.filter(|(at, _)| at.elapsed() < EVERY) {
+        if let Some((_, gone)) = self.looked.filter(|(at, _)| at.elapsed() < CHECK_INTERVAL) {
             return gone;
         }
         let gone = is_not_here(address);
@@ -54,7 +54,7 @@ impl Home {
     }
 
     /// Why a machine whose address is gone takes no jobs, and what ends that.
-    pub fn told(&self) -> &'static str {
+    pub fn lost_address_message(&self) -> &'static str {
         match self.is_everywhere {
             true => {
                 "it has lost the address under which its agent is reached: the agent takes a new one by itself, once there is one and no job \
@@ -69,7 +69,7 @@ impl Home {
 }
 
 /// The host by which other machines reach the agent.
-pub fn host_of(options: &Options) -> String {
+pub fn advertised_host(options: &Options) -> String {
     match (&options.advertise, options.listen.ip()) {
         (Some(host), _) => host.trim_matches(['[', ']']).to_owned(),
         // An unspecified address (all interfaces) is no address at which others reach the machine.
@@ -108,7 +108,7 @@ mod tests {
 
     #[test]
     fn an_address_that_no_interface_has_is_gone() {
-        let is_gone = |listen: &str, advertise, host: &str| Home::of(&options(listen, advertise), host).is_gone();
+        let is_gone = |listen: &str, advertise, host: &str| AdvertisedAddress::new(&options(listen, advertise), host).is_gone();
         assert!(is_gone("192.0.2.1:7500", None, NOWHERE) && is_gone("0.0.0.0:7500", None, NOWHERE));
         assert!(!is_gone("127.0.0.1:7500", None, "127.0.0.1"));
         assert!(!is_gone("0.0.0.0:7500", Some(NOWHERE), NOWHERE), "the user has seen to it");
@@ -118,15 +118,15 @@ mod tests {
     #[test]
     fn an_agent_that_listens_everywhere_follows_its_machine() {
         let everywhere = options("0.0.0.0:7500", None);
-        let mut home = Home::of(&everywhere, NOWHERE);
+        let mut home = AdvertisedAddress::new(&everywhere, NOWHERE);
         // A machine without a network has no other one.
         let new = outward(&everywhere).filter(|ip| !ip.is_loopback());
         assert_eq!(home.moved(&everywhere), new);
         assert_eq!(home.is_gone(), new.is_none());
         assert_eq!(home.moved(&everywhere), None, "once");
         let fixed = options("192.0.2.1:7500", None);
-        let mut home = Home::of(&fixed, NOWHERE);
+        let mut home = AdvertisedAddress::new(&fixed, NOWHERE);
         assert_eq!(home.moved(&fixed), None);
-        assert!(home.told().contains("--listen and the new one"));
+        assert!(home.lost_address_message().contains("--listen and the new one"));
     }
 }

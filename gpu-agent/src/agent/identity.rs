@@ -10,9 +10,9 @@ use proto::{Members, hex};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::copied::{self, Note};
-use crate::lock::Lock;
-use crate::shim::record::{PROC, replace};
+use super::copied::{self, LockStamp};
+use crate::lock::FileLock;
+use crate::shim::record::{PROC, write_atomically};
 
 const LOCK: &str = "lock";
 const MACHINE: &str = "machine";
@@ -38,7 +38,7 @@ pub enum Error {
          directory's own cluster"
     )]
     OtherCluster { dir: PathBuf, known: String, asked: String },
-    #[error("{0} is the directory of a replica, with its file {REPLICAS_OWN}: give the agent another one with --dir")]
+    #[error("{0} is the directory of a replica, with its file {REPLICA_IDENTITY_FILE}: give the agent another one with --dir")]
     Replicas(PathBuf),
     #[error(
         "{0} shows this agent processes alone, and it needs the rest: put ProcSubset=all into the [Service] section of its service, or mount {0} \
@@ -48,12 +48,12 @@ pub enum Error {
 }
 
 /// A replica keeps its identity in this file, beside its lock.
-const REPLICAS_OWN: &str = "IDENTITY";
+const REPLICA_IDENTITY_FILE: &str = "IDENTITY";
 const REPLICAS_LOCK: &str = "LOCK";
 
 /// Refuses a replica's directory, unless an agent has used it before: release 0.1.0 allowed that.
 pub fn refuse_replicas(dir: &Path) -> Result<(), Error> {
-    let is_replicas = [REPLICAS_OWN, REPLICAS_LOCK].iter().all(|name| dir.join(name).is_file());
+    let is_replicas = [REPLICA_IDENTITY_FILE, REPLICAS_LOCK].iter().all(|name| dir.join(name).is_file());
     if is_replicas && !dir.join(MACHINE).exists() { Err(Error::Replicas(dir.to_owned())) } else { Ok(()) }
 }
 
@@ -69,7 +69,7 @@ pub struct Identity {
     /// Random id of this process.
     pub instance: [u8; 16],
     /// Held for as long as the agent lives.
-    _lock: Lock,
+    _lock: FileLock,
     /// The directory with a shared lock: systemd-tmpfiles removes no old files from it.
     _directory: Option<File>,
 }
@@ -111,12 +111,12 @@ impl Identity {
             Errno::WOULDBLOCK => Error::InUse(dir.clone()),
             errno => Error::NoLock { path: path.clone(), source: errno.into() },
         })?;
-        let held = Lock(lock);
+        let held = FileLock(lock);
         let lock = &held.0;
         let boot = boot_id(Path::new(PROC))?;
-        let place = copied::place(&dir, &boot).map_err(at(&dir))?;
+        let place = copied::location(&dir, &boot).map_err(at(&dir))?;
         let mut left = None;
-        let mut note = Note::read(lock).map_err(at(&path))?;
+        let mut note = LockStamp::read(lock).map_err(at(&path))?;
         let is_copy = note.is_of_a_copy(lock, &dir).map_err(at(&path))?;
         let is_put_back = is_copy && note.place == Some(place);
         if is_put_back {
@@ -133,7 +133,7 @@ impl Identity {
                 "this directory is a copy of another agent's: this machine gets an id of its own, and what the copy held is moved aside"
             );
             left = Some(aside);
-            note = Note::default();
+            note = LockStamp::default();
         }
 
         let (machine, fresh) = machine_of(&dir.join(MACHINE), note.machine)?;
@@ -152,7 +152,7 @@ impl Identity {
         }
         if let Some(aside) = left {
             let name = Membership::at(&aside).name().unwrap_or_default();
-            copied::told_of_jobs(&aside, &hex::encode(&boot), &name).iter().for_each(|told| tracing::error!("{told}"));
+            copied::running_jobs_warning(&aside, &hex::encode(&boot), &name).iter().for_each(|told| tracing::error!("{told}"));
         }
         let instance = random().map_err(at(&dir))?;
         let membership = Membership { dir: dir.clone() };
@@ -171,9 +171,9 @@ impl Membership {
     }
 
     /// Records the membership; it is on disk when this returns.
-    pub fn keep(&self, joined: &Joined) -> Result<(), Error> {
+    pub fn save(&self, joined: &Joined) -> Result<(), Error> {
         self.join(&joined.cluster, &joined.name)?;
-        self.follow(joined.generation)
+        self.save_generation(joined.generation)
     }
 
     /// Refuses a cluster other than the one joined. `asked` empty = any cluster.
@@ -194,7 +194,7 @@ impl Membership {
         self.check_cluster(cluster)?;
         let keep = |file: &str, text: &str| {
             let path = self.dir.join(file);
-            replace(&path, text.as_bytes(), true).map_err(|source| Error::Io { path, source })
+            write_atomically(&path, text.as_bytes(), true).map_err(|source| Error::Io { path, source })
         };
         if self.cluster().is_empty() {
             keep(CLUSTER, cluster)?;
@@ -212,7 +212,7 @@ impl Membership {
     }
 
     /// Forgets the name: the next start takes the one that the user gives, or the host's.
-    pub fn leave_name(&self) -> Result<(), Error> {
+    pub fn forget_name(&self) -> Result<(), Error> {
         let path = self.dir.join(NAME);
         match fs::remove_file(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => Err(Error::Io { path, source }),
@@ -227,12 +227,12 @@ impl Membership {
     }
 
     /// Records a generation; a lower one is ignored.
-    pub fn follow(&self, generation: u32) -> Result<(), Error> {
+    pub fn save_generation(&self, generation: u32) -> Result<(), Error> {
         if generation <= self.generation() {
             return Ok(());
         }
         let path = self.dir.join(GENERATION);
-        replace(&path, format!("{generation}\n").as_bytes(), true).map_err(|source| Error::Io { path, source })
+        write_atomically(&path, format!("{generation}\n").as_bytes(), true).map_err(|source| Error::Io { path, source })
     }
 
     /// The cluster's replicas, as last reported.
@@ -241,8 +241,8 @@ impl Membership {
     }
 
     /// Records the replicas for the agent's next start.
-    pub fn keep_replicas(&self, members: &Members) {
-        if let Err(error) = replace(&self.dir.join(REPLICAS), format!("{members}\n").as_bytes(), true) {
+    pub fn save_replicas(&self, members: &Members) {
+        if let Err(error) = write_atomically(&self.dir.join(REPLICAS), format!("{members}\n").as_bytes(), true) {
             tracing::warn!(%error, "the addresses of the replicas were not kept");
         }
     }
@@ -289,7 +289,7 @@ fn machine_of(path: &Path, noted: Option<[u8; 16]>) -> Result<([u8; 16], bool), 
     if noted.is_some() {
         tracing::warn!(file = %path.display(), "this file was lost, or is another machine's: it is written again");
     }
-    replace(path, hex::encode(&machine).as_bytes(), true).map_err(failed)?;
+    write_atomically(path, hex::encode(&machine).as_bytes(), true).map_err(failed)?;
     Ok((machine, noted.is_none()))
 }
 
@@ -343,7 +343,7 @@ mod tests {
     #[test]
     fn a_replicas_directory_is_refused_unless_an_agent_was_there_before() {
         let dir = tempfile::tempdir().unwrap();
-        for name in [REPLICAS_OWN, REPLICAS_LOCK] {
+        for name in [REPLICA_IDENTITY_FILE, REPLICAS_LOCK] {
             fs::write(dir.path().join(name), "").unwrap();
         }
         assert!(matches!(Identity::open(dir.path()), Err(Error::Replicas(_))));
@@ -437,8 +437,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = Identity::open(dir.path()).unwrap();
         assert_eq!(identity.membership.generation(), 0);
-        identity.membership.follow(7).unwrap();
-        identity.membership.follow(3).unwrap();
+        identity.membership.save_generation(7).unwrap();
+        identity.membership.save_generation(3).unwrap();
         assert_eq!(identity.membership.generation(), 7);
     }
 

@@ -24,19 +24,19 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 
 use super::attempts::Attempts;
-use super::awaited::{reader, waits};
-use crate::shim::control::{Control, Phase};
+use super::awaited::{find_reader, is_waiting_to_read};
+use crate::shim::control::{ControlPage, Phase};
 use crate::shim::record::{self, Pid};
 
 /// How long a running rank's input stays open without a client.
-pub const CLIENT_COMES: Duration = Duration::from_secs(60);
+pub const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 /// First wait before checking whether the process that read last waits for input again.
-const LOOK_FIRST: Duration = Duration::from_millis(1);
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// First and longest wait between two checks of all processes of the rank.
-const LOOK_AT_ALL: Duration = Duration::from_millis(5);
-const LOOK_MAX: Duration = Duration::from_secs(1);
+const INITIAL_SCAN_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of attempts to remember that ended before a client came.
-const UNREAD: usize = 1_000;
+const MAX_UNCLAIMED: usize = 1_000;
 
 enum Pipe {
     Free { writer: OwnedFd, inode: u64 },
@@ -46,7 +46,7 @@ enum Pipe {
 
 /// The pipes of this machine's attempts, by token. Clones share them.
 #[derive(Clone)]
-pub struct Inputs {
+pub struct StdinPipes {
     all: Arc<Mutex<BTreeMap<u64, Pipe>>>,
     /// Attempts that ended before a client came. Such a client gets an empty answer and no error: it missed nothing.
     unread: Arc<Mutex<BTreeSet<u64>>>,
@@ -65,7 +65,7 @@ pub struct Input {
     written: u64,
 }
 
-impl Inputs {
+impl StdinPipes {
     pub fn new(attempts: Attempts, client_comes: Duration) -> Self {
         Self { all: Arc::default(), unread: Arc::default(), attempts, client_comes }
     }
@@ -119,7 +119,7 @@ impl Inputs {
         if let Some(Pipe::Free { .. }) = self.lock().remove(&token) {
             let mut unread = self.unread.lock().unwrap_or_else(PoisonError::into_inner);
             unread.insert(token);
-            if unread.len() > UNREAD {
+            if unread.len() > MAX_UNCLAIMED {
                 unread.pop_first();
             }
         }
@@ -129,7 +129,7 @@ impl Inputs {
     pub async fn close_unclaimed(self, token: u64) {
         let page = self.attempts.rank_dir(token, 0).join(record::CONTROL);
         let runs =
-            || Control::open(&page).map_or(true, |control| matches!(control.phase(), Phase::Started | Phase::Ended));
+            || ControlPage::open(&page).map_or(true, |control| matches!(control.phase(), Phase::Started | Phase::Ended));
         let mut since = None;
         while matches!(self.lock().get(&token), Some(Pipe::Free { .. })) {
             let now = Instant::now();
@@ -142,7 +142,7 @@ impl Inputs {
                 }
                 return;
             }
-            tokio::time::sleep((self.client_comes / 16).min(LOOK_MAX)).await;
+            tokio::time::sleep((self.client_comes / 16).min(MAX_SCAN_INTERVAL)).await;
         }
     }
 
@@ -154,13 +154,13 @@ impl Inputs {
 impl Input {
     /// Passes data on until the client's input ends, the client is gone, or no process can read any more. In the last
     /// case, a client that `gives_back` is told how many bytes were read.
-    pub async fn pass_on(
+    pub async fn forward(
         mut self,
         mut pieces: Streaming<InputPiece>,
         wanted: mpsc::Sender<Result<InputWanted, Status>>,
         gives_back: bool,
     ) {
-        let (mut asked, mut wait) = (false, LOOK_AT_ALL);
+        let (mut asked, mut wait) = (false, INITIAL_SCAN_INTERVAL);
         loop {
             tokio::select! {
                 piece = pieces.message() => {
@@ -171,15 +171,15 @@ impl Input {
                     if !self.write(&data).await {
                         break;
                     }
-                    (asked, wait) = (false, LOOK_FIRST);
+                    (asked, wait) = (false, INITIAL_POLL_INTERVAL);
                 }
                 _ = self.writer.ready(Interest::ERROR) => break,
                 () = tokio::time::sleep(wait) => {
-                    wait = (wait * 5 / 4).min(LOOK_MAX);
+                    wait = (wait * 5 / 4).min(MAX_SCAN_INTERVAL);
                     if !self.has_reader() {
                         break;
                     }
-                    if !asked && self.is_awaited(wait > LOOK_AT_ALL).await {
+                    if !asked && self.is_awaited(wait > INITIAL_SCAN_INTERVAL).await {
                         asked = true;
                         if wanted.send(Ok(InputWanted::default())).await.is_err() {
                             return;
@@ -217,8 +217,8 @@ impl Input {
         }
         let (inode, last) = (self.inode, self.reader);
         let look = move || {
-            let last = last.filter(|pid| waits(*pid, inode));
-            if look_at_all { last.or_else(|| reader(shim.number, inode)) } else { last }
+            let last = last.filter(|pid| is_waiting_to_read(*pid, inode));
+            if look_at_all { last.or_else(|| find_reader(shim.number, inode)) } else { last }
         };
         let found = tokio::task::spawn_blocking(look).await.unwrap_or(None);
         self.reader = found.or(self.reader);
@@ -236,7 +236,7 @@ mod tests {
     async fn an_input_has_one_client_and_ends_when_none_comes() {
         let root = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(root.path()).unwrap();
-        let inputs = Inputs::new(attempts.clone(), Duration::from_millis(50));
+        let inputs = StdinPipes::new(attempts.clone(), Duration::from_millis(50));
         assert!(inputs.take(7).is_none(), "it may come yet");
         let _reader = inputs.make(7).unwrap();
         assert!(inputs.take(7).unwrap().unwrap().is_some());
@@ -247,8 +247,8 @@ mod tests {
         assert!(refused(8).contains("submitted without"));
         let reader = inputs.make(8).unwrap();
         let page = attempts.rank_dir(8, 0).join(record::CONTROL);
-        Control::create(&page, 0, false).unwrap();
-        let control = Control::open(&page).unwrap();
+        ControlPage::create(&page, 0, false).unwrap();
+        let control = ControlPage::open(&page).unwrap();
         let closing = tokio::spawn(inputs.clone().close_unclaimed(8));
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert!(!closing.is_finished(), "behind the barrier it has time");

@@ -9,11 +9,11 @@ use crate::discovery::GpuBackend;
 use crate::discovery::machine::Gpu;
 
 /// Time between two checks.
-pub const EVERY: Duration = Duration::from_secs(60);
+pub const RESCAN_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until the task is aborted. `known`: UUIDs of the registered GPUs.
 pub async fn watch(backend: Arc<dyn GpuBackend>, known: impl Iterator<Item = String>, every: Duration) {
-    let mut seen = Seen { known: known.collect(), failing: false };
+    let mut seen = KnownGpus { known: known.collect(), failing: false };
     loop {
         tokio::time::sleep(every).await;
         let looking = Arc::clone(&backend);
@@ -23,12 +23,12 @@ pub async fn watch(backend: Arc<dyn GpuBackend>, known: impl Iterator<Item = Str
     }
 }
 
-struct Seen {
+struct KnownGpus {
     known: BTreeSet<String>,
     failing: bool,
 }
 
-impl Seen {
+impl KnownGpus {
     /// Logs each change once, and returns the new GPUs.
     fn judge(&mut self, look: Result<Vec<Gpu>, String>) -> Vec<String> {
         let gpus = match look {
@@ -62,7 +62,7 @@ mod tests {
 
     use crate::discovery::machine::{Host, Inventory};
     use crate::discovery::vitals::{Occupancy, Reading};
-    use crate::discovery::{BackendError, Failed, HealthEvent, Selection, Topology, open};
+    use crate::discovery::{BackendError, TestFailure, HealthEvent, Selection, Topology, open};
 
     fn machine() -> Arc<dyn GpuBackend> {
         open(&Selection::parse(Some("sim:rtx4090x8"), None).unwrap(), "n1", 7).unwrap().backend
@@ -72,7 +72,7 @@ mod tests {
     fn a_new_gpu_and_a_failing_look_are_told_once() {
         let gpus = machine().inventory().unwrap().gpus;
         let known = gpus[1..].iter().map(|gpu| gpu.uuid.clone()).collect();
-        let mut seen = Seen { known, failing: false };
+        let mut seen = KnownGpus { known, failing: false };
         assert_eq!(seen.judge(Ok(gpus.clone())), [gpus[0].uuid.clone()]);
         assert!(seen.judge(Err("no answer in 30 s".into())).is_empty() && seen.failing);
         assert!(
@@ -103,7 +103,7 @@ mod tests {
             self.0.occupancy()
         }
 
-        fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<Failed>, String> {
+        fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<TestFailure>, String> {
             self.0.test(gpus, shim)
         }
 

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock, syncfs};
 use serde::Deserialize;
 
-use super::attempts::{Attempts, is_held};
-use super::core::FINISHED_KEPT;
-use super::fence::Content;
-use crate::shim::record::{self, Ended, Outcome, Pid, is_gone};
+use super::attempts::{Attempts, is_lock_held};
+use super::core::MAX_FINISHED;
+use super::fence::FenceState;
+use crate::shim::record::{self, ExitRecord, Outcome, Pid, is_gone};
 
 const DIR: &str = "ends";
 
@@ -22,11 +22,11 @@ const DIR: &str = "ends";
 struct Entry {
     token: u64,
     rank: u32,
-    ended: Ended,
+    ended: ExitRecord,
 }
 
 /// Rewrites exit records lost in a power cut: those that the leader lacks, and those that a registration repeats.
-pub fn restore(attempts: &Attempts, fence: &Content) -> io::Result<()> {
+pub fn restore(attempts: &Attempts, fence: &FenceState) -> io::Result<()> {
     let mut entries = Vec::new();
     for path in list(attempts)? {
         entries.extend(parse(&fs::read(path)?));
@@ -34,8 +34,8 @@ pub fn restore(attempts: &Attempts, fence: &Content) -> io::Result<()> {
     entries.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.token));
     for (newer, Entry { token, rank, mut ended }) in entries.into_iter().enumerate() {
         let dir = attempts.rank_dir(token, rank);
-        let is_wanted = fence.live.contains_key(&token) || newer < FINISHED_KEPT && attempts.kept(token).is_ok();
-        if !is_wanted || matches!(Ended::read(&dir), Ok(Some(_))) || is_held(&dir) {
+        let is_wanted = fence.live.contains_key(&token) || newer < MAX_FINISHED && attempts.read_record(token).is_ok();
+        if !is_wanted || matches!(ExitRecord::read(&dir), Ok(Some(_))) || is_lock_held(&dir) {
             continue;
         }
         if let Outcome::Exited { at, .. } = &mut ended.outcome {
@@ -105,8 +105,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::agent::fence::Live;
-    use crate::shim::record::{Cause, Exit, Used};
+    use crate::agent::fence::FenceEntry;
+    use crate::shim::record::{Cause, Exit, ResourceUsage};
     use crate::testing::wait_until;
 
     /// Written by release 0.2.0, for tokens 4, 5 and 7.
@@ -125,20 +125,20 @@ mod tests {
     #[test]
     fn lost_and_empty_records_are_restored_but_removed_attempts_are_not() {
         let (_dir, attempts, _) = with_journal();
-        let mut fence = Content::default();
+        let mut fence = FenceState::default();
         for token in [5, 7] {
-            fence.add(token, Live::of(&proto::v1::DesiredLease::default()));
+            fence.add(token, FenceEntry::from_lease(&proto::v1::DesiredLease::default()));
         }
         fs::create_dir_all(attempts.rank_dir(7, 0)).unwrap();
         fs::write(attempts.rank_dir(7, 0).join(record::EXIT), "").unwrap();
         restore(&attempts, &fence).unwrap();
         assert_eq!(attempts.tokens().unwrap(), [5, 7]);
         for (token, wall_ms) in [(5, 1_798_619_830_446), (7, 1_798_619_830_476)] {
-            let used = Used { peak_mib: 1, cpu_ms: 1, ..Used::default() };
+            let used = ResourceUsage { peak_mib: 1, cpu_ms: 1, ..ResourceUsage::default() };
             let outcome = Outcome::Exited { exit: Exit::OK, cause: Cause::Own, at: 0, used };
             assert_eq!(
-                Ended::read(&attempts.rank_dir(token, 0)).unwrap(),
-                Some(Ended { outcome, wall_ms, left: Vec::new() })
+                ExitRecord::read(&attempts.rank_dir(token, 0)).unwrap(),
+                Some(ExitRecord { outcome, wall_ms, left: Vec::new() })
             );
         }
     }

@@ -14,38 +14,38 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
 use trust::{Ca, Holder, Key, Pass};
 
-use super::access::Access;
+use super::access::DirAccess;
 use super::accounts::{ACCOUNT, Accounts, Refusal as NoAccount, own_variable};
-use super::arrivals::{Arrivals, Ordered, failure, in_background};
-use super::attempts::{Attempts, Kept};
+use super::arrivals::{StartMonitor, SpawnedAttempt, failure, in_background};
+use super::attempts::{Attempts, AttemptRecord};
 use super::checkpoint_relay::CheckpointRelay;
 use super::containers::lock_in;
 use super::core::{Event, Launch};
-use super::cpus::Cpus;
+use super::cpus::CpuAllocator;
 use super::declared::Devices;
-use super::enforced::Enforced;
+use super::enforced::CgroupSupport;
 use super::environment;
-use super::events::Root;
-use super::fence::{Content, Fence, Live, Refusal};
-use super::files::Files;
-use super::forker::Forker;
+use super::events::ContainerRoot;
+use super::fence::{FenceState, Fence, FenceEntry, Refusal};
+use super::files::IoWatchdog;
+use super::forker::Zygote;
 use super::history::Grant;
 use super::identity::{Joined, Membership};
-use super::input::Inputs;
+use super::input::StdinPipes;
 use super::ports::Ports;
 use super::spawn::{Fault, Prepared, spawn};
 use super::{Error, attached, program, unheard, unseen};
-use crate::shim::control::Control;
+use crate::shim::control::ControlPage;
 use crate::shim::descriptors;
 use crate::shim::inside::DEVICES;
-use crate::shim::record::{self, Containment, Inside, Mount, Spec, User, Warning};
-use crate::shim::space::Space;
+use crate::shim::record::{self, Containment, ContainerSpec, Mount, Spec, User, Warning};
+use crate::shim::space::DiskSpace;
 
 /// How long no order comes before the fence file drops the attempts that are over. Until then a killed agent leaves them as if
 /// their ends were not told, and its machine keeps its name for them.
-const QUIET: Duration = Duration::from_secs(1);
+const FENCE_PRUNE_DELAY: Duration = Duration::from_secs(1);
 
-pub enum Order {
+pub enum LauncherRequest {
     /// These attempts will probably be launched in a moment: the fence file is written meanwhile.
     Expect {
         set: (u32, u64),
@@ -95,18 +95,18 @@ pub struct Setup {
     /// Why no job may start on this machine; `None` = jobs may start.
     pub refusal: Option<String>,
     /// The way to the attempts, which may be closed at any time.
-    pub access: Access,
-    pub forker: Forker,
+    pub access: DirAccess,
+    pub forker: Zygote,
     pub containment: Containment,
     /// The agent's directory for containers.
     pub containers: PathBuf,
-    pub enforced: Enforced,
+    pub enforced: CgroupSupport,
     /// NUMA domain of each GPU, by UUID.
     pub numa_of_gpu: BTreeMap<String, usize>,
     /// As in [`Hardware`](super::machine::Hardware).
     pub rocr: BTreeMap<String, String>,
     pub devices: Devices,
-    /// See [`environment::in_order`]; empty once a GPU is lost.
+    /// See [`environment::cuda_order`]; empty once a GPU is lost.
     pub gpus: Arc<Mutex<Vec<String>>>,
     /// See [`super::Options::output_limit`].
     pub output_limit: Option<u64>,
@@ -120,10 +120,10 @@ pub struct Launcher {
     /// The fence file that the write for those replaced. While it is open, they don't wait for the file system to free it.
     pub former: Option<File>,
     pub attempts: Attempts,
-    pub inputs: Inputs,
-    pub arrivals: Arrivals,
+    pub inputs: StdinPipes,
+    pub arrivals: StartMonitor,
     pub checkpoints: CheckpointRelay,
-    pub cpus: Cpus,
+    pub cpus: CpuAllocator,
     pub ports: Arc<Mutex<Ports>>,
     pub events: UnboundedSender<Event>,
     pub runtime: Handle,
@@ -131,7 +131,7 @@ pub struct Launcher {
     pub ports_of: BTreeMap<u64, u32>,
     /// Reports attempts whose end the leader has acknowledged to the caretaker.
     pub ended: mpsc::Sender<Vec<u64>>,
-    pub files: Files,
+    pub files: IoWatchdog,
     pub membership: Membership,
     /// Reports an error for which the agent must exit.
     pub failed: tokio::sync::mpsc::UnboundedSender<Error>,
@@ -139,19 +139,19 @@ pub struct Launcher {
 
 impl Launcher {
     /// Handles orders until the agent exits.
-    pub fn run(mut self, orders: mpsc::Receiver<Order>) {
+    pub fn run(mut self, orders: mpsc::Receiver<LauncherRequest>) {
         let (mut next, mut is_behind) = (None, false);
         self.prepare_fence();
         while let Some(order) = next.take().or_else(|| self.next_order(&orders, &mut is_behind)) {
             match order {
-                Order::Expect { set, leases } => self.expect(set, &leases),
-                Order::Launch { mut set, mut launches } => {
+                LauncherRequest::Expect { set, leases } => self.expect(set, &leases),
+                LauncherRequest::Launch { mut set, mut launches } => {
                     next = gather(&orders, &mut set, &mut launches);
                     self.launch(set, launches);
                     self.prepare_fence();
                     self.free_former();
                 }
-                Order::Forget(tokens) => {
+                LauncherRequest::Forget(tokens) => {
                     // This order first comes with the answer to a registration, which has told of the gaps.
                     is_behind |= std::mem::take(&mut self.fence.content.has_gaps) || !tokens.is_empty();
                     self.forget(tokens);
@@ -159,10 +159,10 @@ impl Launcher {
                         self.free_former();
                     }
                 }
-                Order::TellJobs(tell) => {
+                LauncherRequest::TellJobs(tell) => {
                     let _ = tell.send(self.fence.content.live.values().map(|live| live.job_id).collect());
                 }
-                Order::Raise { floor, done } => {
+                LauncherRequest::Raise { floor, done } => {
                     self.fence.content.floor = self.fence.content.floor.max(floor);
                     let saved = self.save();
                     if let Err(error) = &saved {
@@ -171,30 +171,30 @@ impl Launcher {
                     let _ = done.send(saved.is_ok());
                     self.prepare_fence();
                 }
-                Order::Join(joined, reply) => {
+                LauncherRequest::Join(joined, reply) => {
                     let _under_way = self.files.begin("noting the cluster", &self.fence.dir);
-                    if let Err(error) = self.membership.keep(&joined) {
+                    if let Err(error) = self.membership.save(&joined) {
                         let _ = self.failed.send(error.into());
                         return;
                     }
                     let _ = self.events.send(Event::Registered(reply));
                 }
-                Order::Replicas(members) => {
+                LauncherRequest::Replicas(members) => {
                     let _under_way = self.files.begin("noting the cluster's replicas", &self.fence.dir);
-                    self.membership.keep_replicas(&members);
+                    self.membership.save_replicas(&members);
                 }
-                Order::Unheard(faults) => {
+                LauncherRequest::Unheard(faults) => {
                     let _under_way = self.files.begin("noting faults of GPUs", &self.fence.dir);
                     if let Err(error) = unheard::write(&self.fence.dir, &self.setup.boot, faults) {
                         tracing::warn!(%error, "a restarted agent would not know which faults of GPUs the leader has heard of");
                     }
                 }
-                Order::Move(host) => self.setup.host = host,
-                Order::Leave(error) => {
+                LauncherRequest::Move(host) => self.setup.host = host,
+                LauncherRequest::Leave(error) => {
                     let _ = self.failed.send(error);
                     return;
                 }
-                Order::Finish(done) => {
+                LauncherRequest::Finish(done) => {
                     if let Err(error) = self.save() {
                         tracing::warn!(%error, "the fence file");
                     }
@@ -207,9 +207,9 @@ impl Launcher {
 
     /// Waits for the next order; `None` = the agent is gone. `is_behind`: the fence file has attempts that are over, and is
     /// written once no order comes for a while.
-    fn next_order(&mut self, orders: &mpsc::Receiver<Order>, is_behind: &mut bool) -> Option<Order> {
+    fn next_order(&mut self, orders: &mpsc::Receiver<LauncherRequest>, is_behind: &mut bool) -> Option<LauncherRequest> {
         if *is_behind {
-            match orders.recv_timeout(QUIET) {
+            match orders.recv_timeout(FENCE_PRUNE_DELAY) {
                 Err(RecvTimeoutError::Timeout) => *is_behind = false,
                 order => return order.ok(),
             }
@@ -233,7 +233,7 @@ impl Launcher {
         let under_way = self.files.begin("writing the fence file", &self.fence.dir);
         let saved = self.fence.save();
         drop(under_way);
-        self.files.wrote(&saved);
+        self.files.record_write(&saved);
         saved
     }
 
@@ -263,12 +263,12 @@ impl Launcher {
             return Err(Fault { node: true, why: Refusal::StartedBefore { token: lease.token }.to_string() });
         }
         self.fence.check(lease.token, &lease.gpu_uuids).map_err(|why| Fault { node: true, why: why.to_string() })?;
-        self.fence.add(lease.token, Live::of(lease));
+        self.fence.add(lease.token, FenceEntry::from_lease(lease));
         Ok(())
     }
 
     /// Writes the fence file if attempts were entered since `before`. After an error they are not entered.
-    fn keep_notes(&mut self, set: (u32, u64), before: Content) -> io::Result<()> {
+    fn keep_notes(&mut self, set: (u32, u64), before: FenceState) -> io::Result<()> {
         // Attempts that waited for the machine come after those of newer sets.
         let newest = set.max((self.fence.content.generation, self.fence.content.index));
         (self.fence.content.generation, self.fence.content.index) = newest;
@@ -297,7 +297,7 @@ impl Launcher {
         }
         for (launch, user) in taken {
             if let Err(fault) = self.start(&launch, user.as_ref()) {
-                self.cpus.give_back(launch.lease.token);
+                self.cpus.release(launch.lease.token);
                 self.failed(&launch.lease, fault);
             }
         }
@@ -305,7 +305,7 @@ impl Launcher {
 
     /// The user that the attempt runs as; `None` = the agent's own.
     fn check(&self, launch: &Launch) -> Result<Option<User>, Fault> {
-        if let Some(why) = self.setup.refusal.clone().or_else(|| self.setup.access.closed()) {
+        if let Some(why) = self.setup.refusal.clone().or_else(|| self.setup.access.denial_reason()) {
             return Err(Fault { node: true, why });
         }
         if let Some(why) = environment::fault(&launch.body) {
@@ -314,7 +314,7 @@ impl Launcher {
         if let Some(why) = self.setup.devices.missing(&launch.lease) {
             return Err(Fault { node: true, why });
         }
-        self.setup.accounts.of_job(&launch.body.user).map_err(|refusal| match refusal {
+        self.setup.accounts.user_for_job(&launch.body.user).map_err(|refusal| match refusal {
             NoAccount::Account(why) => Fault { node: true, why: format!("{ACCOUNT}: {why}") },
             NoAccount::Unknown(why) => Fault { node: true, why },
         })
@@ -328,9 +328,9 @@ impl Launcher {
         let cpus = self.cpus.take(token, &lease.cores_by_numa, &near);
 
         let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
-        let mut kept = Kept::of(lease, grace_ms, launch.open, &self.setup.boot, self.setup.containment.clone());
+        let mut kept = AttemptRecord::new(lease, grace_ms, launch.open, &self.setup.boot, self.setup.containment.clone());
         kept.port = port;
-        kept.grant = Some(Grant::of(lease));
+        kept.grant = Some(Grant::from_lease(lease));
         kept.user.clone_from(&launch.body.user);
         kept.pid_namespace = unseen::pid_namespace();
         kept.cpus = cpus.iter().flatten().copied().collect();
@@ -345,7 +345,7 @@ impl Launcher {
         }
         self.checkpoints.track(token).map_err(Fault::node("checkpoint log"))?;
         let pass = self.pass(token, user)?;
-        let of_disk = || Space::at(&self.attempts.dir(token)).map_or(0, |space| space.share(lease.ranks));
+        let of_disk = || DiskSpace::at(&self.attempts.dir(token)).map_or(0, |space| space.share(lease.ranks));
         let output_limit = self.setup.output_limit.unwrap_or_else(of_disk);
         let orders = (0..lease.ranks).map(|local| {
             let limits = (output_limit, grace_ms);
@@ -358,7 +358,7 @@ impl Launcher {
         }
         self.ports_of.insert(token, port);
         let _ = self.events.send(Event::PortChosen { token, port });
-        let attempt = Ordered { token, port, first_rank: lease.first_rank };
+        let attempt = SpawnedAttempt { token, port, first_rank: lease.first_rank };
         self.arrivals.await_shims(attempt, spawn(&self.setup.forker, orders, input, &lease.gpu_uuids));
         Ok(())
     }
@@ -366,7 +366,7 @@ impl Launcher {
     /// Makes the pass with which the attempt's processes call a secure cluster as their user, and returns its file. Empty:
     /// there is none. Jobs of different users that share an account could take each other's.
     fn pass(&self, token: u64, user: Option<&User>) -> Result<String, Fault> {
-        let (Some(ca), Some(key), true) = (self.setup.ca, &self.setup.key, self.setup.accounts.are_apart()) else {
+        let (Some(ca), Some(key), true) = (self.setup.ca, &self.setup.key, self.setup.accounts.isolates_users()) else {
             return Ok(String::new());
         };
         let signed = Pass::sign(ca, key, &Holder::Attempt(token)).map_err(io::Error::other);
@@ -413,14 +413,14 @@ impl Launcher {
             own_variable(name).or_else(|| (name == "HOME").then(|| self.attempts.work(token).display().to_string()))
         };
         let attempt_dir = self.attempts.dir(token).display().to_string();
-        let containment = setup.containment.of_rank(token, rank);
+        let containment = setup.containment.for_rank(token, rank);
         let mut gpus = setup.gpus.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone();
         let mut limits = setup.enforced.limits(lease, rank, &containment, body.gpu_indexes && !gpus.is_empty());
         if !limits.devices.is_empty() {
             // CUDA numbers only those that the rank can open.
             gpus.retain(|gpu| lease.gpu_uuids.contains(gpu));
         }
-        limits.devices.extend(setup.devices.closed(lease));
+        limits.devices.extend(setup.devices.denied_files(lease));
         let machine = environment::PartContext {
             name: &setup.node_name,
             host: &setup.host,
@@ -429,7 +429,7 @@ impl Launcher {
             cluster: &setup.cluster,
             ca: &setup.ca.map(|ca| ca.to_string()).unwrap_or_default(),
             attempt_dir: &attempt_dir,
-            program_dir: &program::dir_beside(self.attempts.root()),
+            program_dir: &program::bin_dir(self.attempts.root()),
             pass,
             gpus: &gpus,
             rocr: &setup.rocr,
@@ -443,7 +443,7 @@ impl Launcher {
         let script = attached::script(body).map(|(name, _)| self.attempts.script(token, name));
         let spec = Spec {
             argv: attached::command(body, script.as_deref(), rank),
-            env: environment::of_rank(&machine, lease, body, local, known_port),
+            env: environment::for_rank(&machine, lease, body, local, known_port),
             cwd: if own_cwd { self.attempts.work(token) } else { PathBuf::from(&body.cwd) },
             own_cwd,
             user: user.cloned(),
@@ -451,7 +451,7 @@ impl Launcher {
             grace_ms,
             limit_ms: lease.limit_ms,
             containment,
-            files: descriptors::before(),
+            files: descriptors::original_limit(),
             output_limit,
             cwd_inode: if own_cwd { 0 } else { body.cwd_inode },
             own_dir: self.attempts.work(token),
@@ -463,22 +463,22 @@ impl Launcher {
             inside: launch.root.as_ref().map(|root| self.inside(token, root, body)),
             terminal: attached::has_terminal(body, rank),
             warning: Warning { signal: u8::try_from(signal).unwrap_or(0), before_ms },
-            attached: attached::of_rank(lease, body, script, &setup.node_name, rank),
+            attached: attached::for_rank(lease, body, script, &setup.node_name, rank),
         };
-        let owner = user.filter(|_| setup.accounts.are_apart());
+        let owner = user.filter(|_| setup.accounts.isolates_users());
         let (dir, lock) = self.attempts.make_rank(token, rank, owner).map_err(Fault::node("rank's directory"))?;
-        Control::create(&dir.join(record::CONTROL), launch.deadline, launch.open)
+        ControlPage::create(&dir.join(record::CONTROL), launch.deadline, launch.open)
             .map_err(Fault::node("control page"))?;
         Ok(Prepared { dir, lock, spec })
     }
 
-    fn inside(&self, token: u64, root: &Root, body: &v1::JobBody) -> Inside {
+    fn inside(&self, token: u64, root: &ContainerRoot, body: &v1::JobBody) -> ContainerSpec {
         let mount = |mount: &v1::Mount| Mount {
             source: mount.source.clone().into(),
             target: mount.target.clone().into(),
             read_only: mount.read_only,
         };
-        Inside {
+        ContainerSpec {
             holder: root.holder,
             lock: lock_in(&self.setup.containers, token),
             image: body.image.clone(),
@@ -501,7 +501,7 @@ impl Launcher {
             self.expected.remove(token);
             self.inputs.forget(*token);
             self.checkpoints.forget(*token);
-            self.cpus.give_back(*token);
+            self.cpus.release(*token);
             self.ports_of.remove(token);
             self.ports.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).free(*token);
         }
@@ -510,10 +510,10 @@ impl Launcher {
 }
 
 /// Adds the attempts that wait already, so that one write of the fence file does for all. Returns the order behind them.
-fn gather(orders: &mpsc::Receiver<Order>, set: &mut (u32, u64), launches: &mut Vec<Launch>) -> Option<Order> {
+fn gather(orders: &mpsc::Receiver<LauncherRequest>, set: &mut (u32, u64), launches: &mut Vec<Launch>) -> Option<LauncherRequest> {
     while let Ok(order) = orders.try_recv() {
         match order {
-            Order::Launch { set: other, launches: more } => {
+            LauncherRequest::Launch { set: other, launches: more } => {
                 *set = other.max(*set);
                 launches.extend(more);
             }

@@ -9,24 +9,24 @@ use std::collections::{BTreeMap, VecDeque};
 use planted::{Bug, planted};
 
 /// Number of heartbeats whose acknowledgement still counts; older ones extend nothing.
-const REMEMBERED: usize = 64;
+const MAX_PENDING_HEARTBEATS: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Held {
+struct HeldLease {
     ttl_ms: u64,
     deadline: u64,
 }
 
 /// Tracks the heartbeats of one registration, and the deadlines of all live attempts.
 #[derive(Clone, Debug, Default)]
-pub struct Keeper {
+pub struct LeaseTracker {
     number: u64,
     sent: VecDeque<(u64, u64)>,
     last_acked_sent: Option<u64>,
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<u64, HeldLease>,
 }
 
-impl Keeper {
+impl LeaseTracker {
     /// Starts a new epoch: heartbeats count from one again, and late acknowledgements of the old epoch extend nothing.
     /// Deadlines stay.
     pub fn new_epoch(&mut self) {
@@ -39,7 +39,7 @@ impl Keeper {
     /// late.
     pub fn beat(&mut self, now: u64) -> u64 {
         self.number += 1;
-        if self.sent.len() == REMEMBERED {
+        if self.sent.len() == MAX_PENDING_HEARTBEATS {
             self.sent.pop_front();
         }
         self.sent.push_back((self.number, now));
@@ -53,13 +53,13 @@ impl Keeper {
         if deadline <= now.saturating_add(grace_ms) {
             return None;
         }
-        self.held.insert(token, Held { ttl_ms, deadline });
+        self.held.insert(token, HeldLease { ttl_ms, deadline });
         Some(deadline)
     }
 
     /// Takes over an attempt found running, with its shim's deadline.
     pub fn adopt(&mut self, token: u64, ttl_ms: u64, deadline: u64) {
-        self.held.insert(token, Held { ttl_ms, deadline });
+        self.held.insert(token, HeldLease { ttl_ms, deadline });
     }
 
     pub fn release(&mut self, token: u64) {
@@ -109,8 +109,8 @@ mod tests {
 
     use super::*;
 
-    fn keeper() -> Keeper {
-        let mut keeper = Keeper::default();
+    fn keeper() -> LeaseTracker {
+        let mut keeper = LeaseTracker::default();
         let first = keeper.beat(1_000);
         keeper.acked(first, &[], 1_000);
         keeper

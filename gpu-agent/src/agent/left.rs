@@ -19,30 +19,30 @@ use rustix::io::Errno;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
-use trust::{Met, Role, Via};
+use trust::{PeerInfo, Role, Via};
 
 use super::attempts::Attempts;
-use super::logs::{Logs, missing};
+use super::logs::{NodeService, missing};
 use super::tree::names;
-use crate::user_rights::{Credentials, with_rights_of};
+use crate::user_rights::{Credentials, as_user};
 
 /// Largest piece of a file in one message.
-const PIECE: usize = 256 << 10;
+const MAX_CHUNK_BYTES: usize = 256 << 10;
 /// Pieces buffered for a slow client.
-const AHEAD: usize = 4;
+const MAX_BUFFERED_CHUNKS: usize = 4;
 /// Lookups of a path whose names change meanwhile.
-const TRIES: usize = 8;
+const MAX_LOOKUP_ATTEMPTS: usize = 8;
 /// The bits of a mode that are sent.
 const PERMISSIONS: u32 = 0o777;
 /// Characters of a path in an error message, which travels in a header of limited size.
-const SHOWN_CHARS: usize = 300;
+const MAX_PATH_CHARS: usize = 300;
 /// Opens for reading, without waiting for the other end of a pipe.
 const READ: OFlags = OFlags::RDONLY.union(OFlags::NONBLOCK).union(OFlags::NOCTTY);
 
 type Pieces = mpsc::Sender<Result<FilePiece, Status>>;
 
 #[tonic::async_trait]
-impl AgentFiles for Logs {
+impl AgentFiles for NodeService {
     type FetchFilesStream = ReceiverStream<Result<FilePiece, Status>>;
 
     async fn fetch_files(
@@ -50,11 +50,11 @@ impl AgentFiles for Logs {
         request: Request<FetchFilesRequest>,
     ) -> Result<Response<Self::FetchFilesStream>, Status> {
         self.check_cluster(&request)?;
-        let caller = request.extensions().get::<Met>().cloned();
+        let caller = request.extensions().get::<PeerInfo>().cloned();
         let request = request.into_inner();
         self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
         let attempts = self.attempts.clone();
-        let (pieces, stream) = mpsc::channel(AHEAD);
+        let (pieces, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         tokio::task::spawn_blocking(move || {
             if let Err(status) = serve(&attempts, &request, &pieces) {
                 let _ = pieces.blocking_send(Err(status));
@@ -65,12 +65,12 @@ impl AgentFiles for Logs {
 
     async fn look(&self, request: Request<LookRequest>) -> Result<Response<LookReply>, Status> {
         self.check_cluster(&request)?;
-        let via = request.extensions().get::<Met>().map(|met| met.via);
+        let via = request.extensions().get::<PeerInfo>().map(|met| met.via);
         if self.readers.tls.is_some() && via != Some(Via::Tls(Some(Role::Replica))) {
             return Err(error::refusal(reason::ROLE_NEEDED, "only replicas ask what this machine has"));
         }
         let body = request.into_inner().body.unwrap_or_default();
-        Ok(Response::new(LookReply { has_all: self.needs.has_all(&body).await }))
+        Ok(Response::new(LookReply { has_all: self.needs.meets_requirements(&body).await }))
     }
 }
 
@@ -82,7 +82,7 @@ fn serve(attempts: &Attempts, request: &FetchFilesRequest, pieces: &Pieces) -> R
     // The job may have printed an absolute path.
     let path = path.strip_prefix(&work).unwrap_or(path);
     let path: PathBuf = path.components().filter(|part| *part != Component::CurDir).collect();
-    let below = match Below::open(&work) {
+    let below = match WorkDir::open(&work) {
         Ok(below) => below,
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         Err(_) if attempts.is_packed(token) => {
@@ -93,7 +93,7 @@ fn serve(attempts: &Attempts, request: &FetchFilesRequest, pieces: &Pieces) -> R
         }
         Err(_) => return Err(missing(attempts, token)),
     };
-    let user = match attempts.kept(token).ok().and_then(|kept| kept.credentials) {
+    let user = match attempts.read_record(token).ok().and_then(|kept| kept.credentials) {
         Some(recorded) => recorded,
         None => {
             let owner = below.root.metadata().map_err(failed)?;
@@ -104,7 +104,7 @@ fn serve(attempts: &Attempts, request: &FetchFilesRequest, pieces: &Pieces) -> R
             Credentials { uid: owner.uid(), gid: owner.gid(), groups: Vec::new() }
         }
     };
-    with_rights_of(Some(user), || send(&below, path, request.list, pieces)).map_err(failed)?
+    as_user(Some(user), || send(&below, path, request.list, pieces)).map_err(failed)?
 }
 
 fn not_found(path: &Path) -> Status {
@@ -112,7 +112,7 @@ fn not_found(path: &Path) -> Status {
 }
 
 /// An attempt's work directory. No file outside it can be opened through this.
-struct Below {
+struct WorkDir {
     root: File,
 }
 
@@ -130,7 +130,7 @@ enum Entry {
     Special,
 }
 
-impl Below {
+impl WorkDir {
     fn open(dir: &Path) -> io::Result<Self> {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::PATH | OFlags::CLOEXEC;
         Ok(Self { root: openat(CWD, dir, flags, Mode::empty())?.into() })
@@ -172,7 +172,7 @@ impl Below {
         let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
         let flags = flags | OFlags::CLOEXEC;
         let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
-        for _ in 0..TRIES {
+        for _ in 0..MAX_LOOKUP_ATTEMPTS {
             match openat2(&self.root, path, flags, Mode::empty(), resolve) {
                 Err(Errno::AGAIN | Errno::INTR) => {}
                 Err(Errno::NOSYS) => return self.by_components(path, flags),
@@ -198,7 +198,7 @@ impl Below {
 
 /// Sends a file, or a directory with all below it, with one file open at a time. Entries that can't be read don't keep
 /// the others from being sent, and make the result an error.
-fn send(below: &Below, requested: PathBuf, list: bool, pieces: &Pieces) -> Result<(), Status> {
+fn send(below: &WorkDir, requested: PathBuf, list: bool, pieces: &Pieces) -> Result<(), Status> {
     let mut waiting = vec![(requested, 0)];
     // Of the directories above the current entry.
     let mut modes = Vec::new();
@@ -238,7 +238,7 @@ fn send(below: &Below, requested: PathBuf, list: bool, pieces: &Pieces) -> Resul
 }
 
 fn unreadable(path: &Path, error: &io::Error, others: usize) -> Status {
-    let path: String = Path::new(".").join(path).to_string_lossy().chars().take(SHOWN_CHARS).collect();
+    let path: String = Path::new(".").join(path).to_string_lossy().chars().take(MAX_PATH_CHARS).collect();
     let others = if others > 0 { format!(" and {others} more") } else { String::new() };
     let message = format!("{path}{others} can't be read: {error}");
     // Clients take PERMISSION_DENIED for an expired permit.
@@ -269,7 +269,7 @@ fn send_file(header: LeftFile, file: Option<File>, pieces: &Pieces) -> io::Resul
     let Some(file) = file else { return Ok(()) };
     while left > 0 {
         let mut data = Vec::new();
-        (&file).take(left.min(PIECE as u64)).read_to_end(&mut data)?;
+        (&file).take(left.min(MAX_CHUNK_BYTES as u64)).read_to_end(&mut data)?;
         if data.is_empty() {
             return Err(io::Error::other("it became shorter while it was read: try again"));
         }
@@ -295,7 +295,7 @@ mod tests {
         symlink("../part", work.join("up")).unwrap();
         symlink("/proc/self/environ", work.join("absolute")).unwrap();
         symlink("out/model", work.join("newest")).unwrap();
-        let below = Below::open(&work).unwrap();
+        let below = WorkDir::open(&work).unwrap();
         let is_open = |path: &str| below.file(Path::new(path), READ).is_ok();
         assert!(is_open("out/model") && is_open("newest") && is_open("out/../out/model"));
         for path in ["up", "absolute", "../part", "out/../../part", "/etc/hostname"] {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     /// The files that a client is sent, and what it is told to be left out.
-    fn listed(below: &Below) -> (Vec<Bytes>, Vec<Bytes>) {
+    fn listed(below: &WorkDir) -> (Vec<Bytes>, Vec<Bytes>) {
         let (pieces, mut sent) = mpsc::channel(99);
         send(below, PathBuf::new(), true, &pieces).unwrap();
         drop(pieces);

@@ -7,25 +7,25 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 
-use super::fence::Live;
+use super::fence::FenceEntry;
 
 #[derive(Debug, Default)]
-pub struct LeftAlone {
+pub struct UnresolvedAttempts {
     /// `None`: registrations leave it out.
-    attempts: BTreeMap<u64, Option<Listed>>,
+    attempts: BTreeMap<u64, Option<AssumedRunning>>,
 }
 
 #[derive(Debug)]
-struct Listed {
-    live: Live,
+struct AssumedRunning {
+    live: FenceEntry,
     /// Unknown until a desired set names the lease.
     until: Option<u64>,
 }
 
-impl LeftAlone {
+impl UnresolvedAttempts {
     /// `unread`: its entry in the fence file, if only its records are missing to know its state.
-    pub fn insert(&mut self, token: u64, unread: Option<Live>) {
-        self.attempts.insert(token, unread.map(|live| Listed { live, until: None }));
+    pub fn insert(&mut self, token: u64, unread: Option<FenceEntry>) {
+        self.attempts.insert(token, unread.map(|live| AssumedRunning { live, until: None }));
     }
 
     /// Whether it was left alone.
@@ -44,7 +44,7 @@ impl LeftAlone {
     /// What a registration lists.
     pub fn running(&self) -> impl Iterator<Item = v1::RunningPart> {
         self.attempts.iter().filter_map(|(token, listed)| {
-            let Live { job_id, gpus, devices, .. } = listed.as_ref()?.live.clone();
+            let FenceEntry { job_id, gpus, devices, .. } = listed.as_ref()?.live.clone();
             let devices = devices.into_iter().collect();
             Some(v1::RunningPart { token: *token, job_id, gpu_uuids: gpus, devices, ..Default::default() })
         })
@@ -55,7 +55,7 @@ impl LeftAlone {
         let mut gave_up = false;
         for (token, listed) in &mut self.attempts {
             let lease = desired.iter().find(|lease| lease.token == *token && lease.stop.is_empty());
-            let is_over = |listed: &mut Listed| {
+            let is_over = |listed: &mut AssumedRunning| {
                 lease.is_none_or(|lease| now >= *listed.until.get_or_insert(now.saturating_add(lease.ttl_ms)))
             };
             gave_up |= listed.take_if(is_over).is_some();

@@ -29,46 +29,46 @@ use tokio::task::block_in_place;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::InterceptorLayer;
 use tonic::{Code, Request, Response, Status, Streaming};
-use trust::{AllowedAccounts, Met, Role, Tls, Via};
+use trust::{AllowedAccounts, PeerInfo, Role, Tls, Via};
 
-use super::attempts::{Attempts, is_held};
-use super::input::Inputs;
-use super::meter::Meter;
-use super::needs::Needs;
-use super::readers::Readers;
-use super::retention::Why;
-use crate::shim::control::Control;
+use super::attempts::{Attempts, is_lock_held};
+use super::input::StdinPipes;
+use super::meter::UsageMeter;
+use super::needs::Preflight;
+use super::readers::Authorizer;
+use super::retention::RemovalReason;
+use crate::shim::control::ControlPage;
 use crate::shim::record;
 
 /// Largest piece of a log in one message.
-const CHUNK: usize = 64 << 10;
+const MAX_CHUNK_BYTES: usize = 64 << 10;
 /// Smallest hole in a log that counts as removed output, in bytes. File systems may store runs of zeros as smaller
 /// holes.
-const LEFT_OUT: u64 = 16 << 10;
+const MIN_HOLE_BYTES: u64 = 16 << 10;
 /// Pieces buffered for a slow reader.
-const AHEAD: usize = 4;
+const MAX_BUFFERED_CHUNKS: usize = 4;
 /// Time between two checks of a followed log.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for a rank's directory: the leader reports RUNNING at the same moment, so a reader may come first.
-const APPEARS: Duration = Duration::from_secs(10);
+const RANK_DIR_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often a silent reader's connection is probed, and how long the reader has to answer.
-const READER_ASKED: Duration = Duration::from_secs(20);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-pub struct Logs {
+pub struct NodeService {
     pub attempts: Attempts,
-    pub inputs: Inputs,
+    pub inputs: StdinPipes,
     /// The joined cluster's id; empty before the first registration.
     pub cluster: Box<dyn Fn() -> String + Send + Sync>,
     pub identity: IdentifyReply,
-    pub readers: Readers,
-    pub needs: Needs,
-    pub meter: Meter,
+    pub readers: Authorizer,
+    pub needs: Preflight,
+    pub meter: UsageMeter,
 }
 
 /// Serves logs, input, left files and steps on the agent's port. `tls`: of a secure cluster.
-pub fn serve(logs: Logs, listener: TcpListener, lane: &Handle, tls: Option<Tls>, allowed: AllowedAccounts) {
+pub fn serve(logs: NodeService, listener: TcpListener, lane: &Handle, tls: Option<Tls>, allowed: AllowedAccounts) {
     let logs = Arc::new(logs);
-    let serving = server::builder(READER_ASKED, READER_ASKED)
+    let serving = server::builder(KEEPALIVE_INTERVAL, KEEPALIVE_INTERVAL)
         .layer(InterceptorLayer::new(admit(tls.clone())))
         .add_service(AgentLogsServer::from_arc(logs.clone()))
         .add_service(AgentFilesServer::from_arc(logs.clone()))
@@ -86,9 +86,9 @@ pub fn serve(logs: Logs, listener: TcpListener, lane: &Handle, tls: Option<Tls>,
 fn admit(tls: Option<Tls>) -> impl Fn(Request<()>) -> Result<Request<()>, Status> + Clone {
     move |mut request| {
         server::admit(request.extensions_mut())?;
-        let met = request.extensions().get::<Met>().filter(|met| met.via != Via::Exposed);
+        let met = request.extensions().get::<PeerInfo>().filter(|met| met.via != Via::Exposed);
         let met = met.ok_or_else(error::tls_needed)?;
-        let is_shut_out = |key| tls.as_ref().is_some_and(|tls| tls.has_shut_out(key));
+        let is_shut_out = |key| tls.as_ref().is_some_and(|tls| tls.is_revoked(key));
         if met.via == Via::Tls(Some(Role::Agent)) || met.key.as_ref().is_some_and(is_shut_out) {
             let what = "the agent of a machine answers people and replicas, and this caller is neither";
             return Err(error::refusal(reason::ROLE_NEEDED, what));
@@ -100,7 +100,7 @@ fn admit(tls: Option<Tls>) -> impl Fn(Request<()>) -> Result<Request<()>, Status
 type Chunks = Pin<Box<dyn Stream<Item = Result<LogChunk, Status>> + Send>>;
 
 #[tonic::async_trait]
-impl AgentLogs for Logs {
+impl AgentLogs for NodeService {
     type ReadLogStream = Chunks;
     type SendInputStream = ReceiverStream<Result<InputWanted, Status>>;
 
@@ -109,7 +109,7 @@ impl AgentLogs for Logs {
         request: Request<Streaming<InputPiece>>,
     ) -> Result<Response<Self::SendInputStream>, Status> {
         self.check_cluster(&request)?;
-        let caller = request.extensions().get::<Met>().cloned();
+        let caller = request.extensions().get::<PeerInfo>().cloned();
         let mut pieces = request.into_inner();
         let first = pieces.message().await?.unwrap_or_default();
         let began = Instant::now();
@@ -122,22 +122,22 @@ impl AgentLogs for Logs {
             };
             match taken {
                 Some(input) => break input?,
-                None if began.elapsed() > APPEARS => {
+                None if began.elapsed() > RANK_DIR_TIMEOUT => {
                     let text = format!("attempt {} has not started on this machine", first.token);
                     return Err(error::refusal(reason::NOT_FOUND, text));
                 }
-                None => tokio::time::sleep(POLL).await,
+                None => tokio::time::sleep(POLL_INTERVAL).await,
             }
         };
-        let (wanted, stream) = mpsc::channel(AHEAD);
+        let (wanted, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         if let Some(input) = input {
-            tokio::spawn(input.pass_on(pieces, wanted, first.gives_back));
+            tokio::spawn(input.forward(pieces, wanted, first.gives_back));
         }
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 
     async fn identify(&self, request: Request<IdentifyRequest>) -> Result<Response<IdentifyReply>, Status> {
-        let caller = request.extensions().get::<Met>().cloned();
+        let caller = request.extensions().get::<PeerInfo>().cloned();
         let IdentifyRequest { token, permit } = request.into_inner();
         let may_know = token != 0 && self.check_reader(token, permit.as_ref(), caller.as_ref()).is_ok();
         let left_running = if may_know { block_in_place(|| self.attempts.left_running(token)) } else { Vec::new() };
@@ -146,18 +146,18 @@ impl AgentLogs for Logs {
 
     async fn measure(&self, request: Request<MeasureRequest>) -> Result<Response<MeasureReply>, Status> {
         self.check_cluster(&request)?;
-        let caller = request.extensions().get::<Met>().cloned();
+        let caller = request.extensions().get::<PeerInfo>().cloned();
         let MeasureRequest { token, permit } = request.into_inner();
         self.check_reader(token, permit.as_ref(), caller.as_ref())?;
         block_in_place(|| {
-            self.attempts.kept(token).map_err(|_| missing(&self.attempts, token))?;
+            self.attempts.read_record(token).map_err(|_| missing(&self.attempts, token))?;
             Ok(Response::new(self.meter.measure(token)))
         })
     }
 
     async fn read_log(&self, request: Request<ReadLogRequest>) -> Result<Response<Chunks>, Status> {
         self.check_cluster(&request)?;
-        let caller = request.extensions().get::<Met>().cloned();
+        let caller = request.extensions().get::<PeerInfo>().cloned();
         let request = request.into_inner();
         let dir = self.attempts.rank_dir(request.token, request.rank);
         if let Some((at, why)) =
@@ -171,7 +171,7 @@ impl AgentLogs for Logs {
         let left = self.check_reader(request.token, request.permit.as_ref(), caller.as_ref())?;
         // What is there now is sent whole. A follower goes on with another permit.
         let left = if request.follow { left } else { Duration::MAX };
-        let (chunks, stream) = mpsc::channel(AHEAD);
+        let (chunks, stream) = mpsc::channel(MAX_BUFFERED_CHUNKS);
         tokio::spawn(async move {
             if let Ok(Err(error)) = tokio::time::timeout(left, send(&dir, &request, &chunks)).await {
                 let status = Status::internal(format!("{}: {error}", dir.display()));
@@ -182,7 +182,7 @@ impl AgentLogs for Logs {
     }
 }
 
-impl Logs {
+impl NodeService {
     pub fn check_cluster<T>(&self, request: &Request<T>) -> Result<(), Status> {
         let ours = (self.cluster)();
         let theirs = request.metadata().get(proto::client::CLUSTER).and_then(|id| id.to_str().ok()).unwrap_or("");
@@ -193,13 +193,13 @@ impl Logs {
         Err(error::refusal(reason::CLUSTER_MISMATCH, text))
     }
 
-    /// How long the caller may follow the attempt's output; see [`Readers::admit`].
-    pub fn check_reader(&self, token: u64, permit: Option<&Permit>, caller: Option<&Met>) -> Result<Duration, Status> {
+    /// How long the caller may follow the attempt's output; see [`Authorizer::authorize`].
+    pub fn check_reader(&self, token: u64, permit: Option<&Permit>, caller: Option<&PeerInfo>) -> Result<Duration, Status> {
         let user = || {
-            let kept = block_in_place(|| self.attempts.kept(token));
+            let kept = block_in_place(|| self.attempts.read_record(token));
             kept.map(|kept| kept.user).map_err(|_| missing(&self.attempts, token))
         };
-        self.readers.admit(token, permit, caller, user)
+        self.readers.authorize(token, permit, caller, user)
     }
 }
 
@@ -212,16 +212,16 @@ pub fn missing(attempts: &Attempts, token: u64) -> Status {
 }
 
 /// The message for output that was removed.
-fn removed(at_ms: u64, why: Why) -> String {
+fn removed(at_ms: u64, why: RemovalReason) -> String {
     let why = match why {
-        Why::Age => "it was older than this machine keeps output (ares agent --keep-output)",
-        Why::Disk => "the machine's disk was short of room, and it was the oldest",
+        RemovalReason::Age => "it was older than this machine keeps output (ares agent --keep-output)",
+        RemovalReason::Disk => "the machine's disk was short of room, and it was the oldest",
     };
-    format!("the output was removed on {}: {why}", minute(at_ms))
+    format!("the output was removed on {}: {why}", format_minute(at_ms))
 }
 
 /// A time for display, to the minute.
-pub fn minute(at_ms: u64) -> String {
+pub fn format_minute(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok()).unwrap_or_default();
     format!("{} UTC", at.strftime("%Y-%m-%d at %H:%M"))
 }
@@ -230,21 +230,21 @@ pub fn minute(at_ms: u64) -> String {
 async fn appear(dir: &Path, request: &ReadLogRequest) -> Result<(), Status> {
     let began = Instant::now();
     while !block_in_place(|| dir.exists()) {
-        if !request.follow || began.elapsed() > APPEARS {
+        if !request.follow || began.elapsed() > RANK_DIR_TIMEOUT {
             let text = format!(
                 "rank {} of attempt {} has no log here: it never started on this machine",
                 request.rank, request.token
             );
             return Err(error::refusal(reason::NOT_FOUND, text));
         }
-        tokio::time::sleep(POLL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Whether the rank has ended. Call it before reading, so that the read includes the rank's last output.
 pub fn has_ended(dir: &Path) -> bool {
-    dir.join(record::EXIT).exists() || !is_held(dir) || Control::holds(&dir.join(record::CONTROL))
+    dir.join(record::EXIT).exists() || !is_lock_held(dir) || ControlPage::holds(&dir.join(record::CONTROL))
 }
 
 async fn send(dir: &Path, request: &ReadLogRequest, chunks: &mpsc::Sender<Result<LogChunk, Status>>) -> io::Result<()> {
@@ -278,7 +278,7 @@ async fn send(dir: &Path, request: &ReadLogRequest, chunks: &mpsc::Sender<Result
                 return Ok(());
             }
             tokio::select! {
-                () = tokio::time::sleep(POLL) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
                 () = chunks.closed() => return Ok(()),
             }
             continue;
@@ -304,7 +304,7 @@ fn open(path: &PathBuf) -> io::Result<Option<File>> {
 /// Where the output continues: the middle of a long log may have been removed.
 fn after_hole(file: &File, offset: u64) -> u64 {
     match seek(file, SeekFrom::Data(offset)) {
-        Ok(next) if next >= offset + LEFT_OUT => next,
+        Ok(next) if next >= offset + MIN_HOLE_BYTES => next,
         _ => offset,
     }
 }
@@ -312,7 +312,7 @@ fn after_hole(file: &File, offset: u64) -> u64 {
 async fn read(file: &File, offset: u64) -> io::Result<Bytes> {
     let file = file.try_clone()?;
     let read = tokio::task::spawn_blocking(move || {
-        let mut buffer = vec![0; CHUNK];
+        let mut buffer = vec![0; MAX_CHUNK_BYTES];
         let n = file.read_at(&mut buffer, offset)?;
         buffer.truncate(n);
         Ok(Bytes::from(buffer))

@@ -22,26 +22,26 @@ use tokio::process::Command;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::bystander::{Answer, barrier, become_user};
-use super::containers::calls::call;
-use super::forker::Forker;
-use super::missing::{Lack, missing};
-use super::mounts::point_of;
-use super::program::dir_beside;
+use super::bystander::{ProbeResult, first_inaccessible_dir, become_user};
+use super::containers::calls::clean_command;
+use super::forker::Zygote;
+use super::missing::{UnmetRequirement, first_unmet};
+use super::mounts::mount_point;
+use super::program::bin_dir;
 use crate::shim::forker::Request;
 use crate::shim::record::User;
-use crate::shim::{LOOK, place};
+use crate::shim::{PREFLIGHT_FLAG, place};
 
 /// Processes that look at a time.
-const PROCESSES: usize = 64;
+const MAX_HELPERS: usize = 64;
 /// How long one waits for its next question. Its fork counts only where tasks follow each other faster than this.
-const STAYS: Duration = Duration::from_millis(100);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Where the file system of the job's directory is mounted, or the first thing that is missing.
-pub type Found = Result<Option<PathBuf>, Lack>;
+pub type PreflightResult = Result<Option<PathBuf>, UnmetRequirement>;
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Question {
+pub struct PreflightRequest {
     /// `None` = the agent's own.
     pub user: Option<User>,
     /// This machine's name.
@@ -53,36 +53,36 @@ pub struct Question {
 }
 
 /// The way to a process that looks. Each question and each answer is a line of JSON.
-type Link = BufReader<UnixStream>;
+type Connection = BufReader<UnixStream>;
 
 /// Makes the processes, and knows the one that has answered last.
-pub struct Lookers {
-    forker: Forker,
+pub struct HelperPool {
+    forker: Zygote,
     /// With the user whose rights it has.
-    last: Mutex<Option<(Option<User>, Link)>>,
+    last: Mutex<Option<(Option<User>, Connection)>>,
 }
 
-impl Lookers {
-    pub fn new(forker: Forker) -> Self {
+impl HelperPool {
+    pub fn new(forker: Zygote) -> Self {
         Self { forker, last: Mutex::default() }
     }
 
     /// `patience`: how long the look may take.
-    pub async fn ask(&self, question: &Question, patience: Duration) -> Answer<Found> {
-        static FREE: Semaphore = Semaphore::const_new(PROCESSES);
-        let Ok(Ok(_permit)) = timeout(patience, FREE.acquire()).await else { return Answer::Unasked };
+    pub async fn check(&self, question: &PreflightRequest, patience: Duration) -> ProbeResult<PreflightResult> {
+        static FREE: Semaphore = Semaphore::const_new(MAX_HELPERS);
+        let Ok(Ok(_permit)) = timeout(patience, FREE.acquire()).await else { return ProbeResult::Unasked };
         match timeout(patience, self.answer(question, patience)).await {
-            Ok(Ok(found)) => Answer::Found(found),
+            Ok(Ok(found)) => ProbeResult::Found(found),
             Ok(Err(error)) => {
                 tracing::debug!(%error, "what a job needs was not looked for");
-                Answer::Unasked
+                ProbeResult::Unasked
             }
-            Err(_) => Answer::Silent,
+            Err(_) => ProbeResult::Silent,
         }
     }
 
     /// A process that gives no answer ends by itself a little after `patience`.
-    async fn answer(&self, question: &Question, patience: Duration) -> io::Result<Found> {
+    async fn answer(&self, question: &PreflightRequest, patience: Duration) -> io::Result<PreflightResult> {
         // The last one may have ended, or its user may have stopped it.
         if let Ok(Some(found)) = timeout(patience / 10, self.answer_of_last(question)).await {
             return Ok(found);
@@ -90,7 +90,7 @@ impl Lookers {
         let (ours, theirs) = net::UnixStream::pair()?;
         let seconds = u32::try_from(patience.as_secs() + 1).unwrap_or(u32::MAX);
         let (asked, request) = (self.forker.clone(), Request::Look { question: question.clone(), seconds });
-        if !tokio::task::spawn_blocking(move || asked.ask(&request, &[theirs.as_fd()])).await? {
+        if !tokio::task::spawn_blocking(move || asked.submit(&request, &[theirs.as_fd()])).await? {
             return answer_of_new_process(self.forker.shim(), question).await;
         }
         ours.set_nonblocking(true)?;
@@ -102,13 +102,13 @@ impl Lookers {
         self.hear(BufReader::new(ours), question).await
     }
 
-    async fn answer_of_last(&self, question: &Question) -> Option<Found> {
+    async fn answer_of_last(&self, question: &PreflightRequest) -> Option<PreflightResult> {
         let (_, mut link) = self.last().take_if(|(user, _)| *user == question.user)?;
         link.write_all(&line_of(question).ok()?).await.ok()?;
         self.hear(link, question).await.ok()
     }
 
-    async fn hear(&self, mut link: Link, question: &Question) -> io::Result<Found> {
+    async fn hear(&self, mut link: Connection, question: &PreflightRequest) -> io::Result<PreflightResult> {
         let mut said = String::new();
         link.read_line(&mut said).await?;
         let found = serde_json::from_str(&said)?;
@@ -116,7 +116,7 @@ impl Lookers {
         Ok(found)
     }
 
-    fn last(&self) -> MutexGuard<'_, Option<(Option<User>, Link)>> {
+    fn last(&self) -> MutexGuard<'_, Option<(Option<User>, Connection)>> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -128,9 +128,9 @@ fn line_of(value: &impl Serialize) -> io::Result<Vec<u8>> {
 }
 
 /// The process ends with this future.
-async fn answer_of_new_process(shim: &[OsString], question: &Question) -> io::Result<Found> {
-    let mut command = Command::from(call(&shim[0]));
-    command.args(&shim[1..]).arg(LOOK).kill_on_drop(true);
+async fn answer_of_new_process(shim: &[OsString], question: &PreflightRequest) -> io::Result<PreflightResult> {
+    let mut command = Command::from(clean_command(&shim[0]));
+    command.args(&shim[1..]).arg(PREFLIGHT_FLAG).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = tokio::task::spawn_blocking(move || command.spawn()).await??;
     if let Some(mut input) = child.stdin.take() {
@@ -142,12 +142,12 @@ async fn answer_of_new_process(shim: &[OsString], question: &Question) -> io::Re
 
 /// The process: takes the question from its standard input, and prints what it finds.
 pub fn main() -> io::Result<()> {
-    let question: Question = serde_json::from_reader(io::stdin())?;
+    let question: PreflightRequest = serde_json::from_reader(io::stdin())?;
     question.take_rights()?;
     question.answer(io::stdout())
 }
 
-impl Question {
+impl PreflightRequest {
     /// Answers this and the next questions about the same user, in a process of its own. The kernel ends that if a look takes so
     /// many seconds.
     pub fn serve(&self, agent: &net::UnixStream, seconds: u32) -> io::Result<()> {
@@ -156,7 +156,7 @@ impl Question {
         alarm::set(seconds);
         self.take_rights()?;
         self.answer(agent)?;
-        agent.set_read_timeout(Some(STAYS))?;
+        agent.set_read_timeout(Some(IDLE_TIMEOUT))?;
         for line in io::BufReader::new(agent).lines().map_while(Result::ok) {
             alarm::set(seconds);
             serde_json::from_str::<Self>(&line)?.answer(agent)?;
@@ -175,16 +175,16 @@ impl Question {
         to.flush()
     }
 
-    fn look(&self) -> io::Result<Found> {
+    fn look(&self) -> io::Result<PreflightResult> {
         let body = v1::JobBody::decode(&*self.body).map_err(io::Error::other)?;
-        let whose = (self.user.as_ref().map_or(place::ANYBODY, |user| &user.name), &*self.node);
-        if let Some(closed) = barrier(&self.attempts) {
+        let whose = (self.user.as_ref().map_or(place::UNNAMED_USER, |user| &user.name), &*self.node);
+        if let Some(closed) = first_inaccessible_dir(&self.attempts) {
             let why = format!("{} can't enter {} on {}, above its own directory", whose.0, closed.display(), self.node);
-            return Ok(Err(Lack { what: format!("directory {}", self.attempts.display()), why }));
+            return Ok(Err(UnmetRequirement { what: format!("directory {}", self.attempts.display()), why }));
         }
-        Ok(match missing(&body, whose, &dir_beside(&self.attempts)) {
+        Ok(match first_unmet(&body, whose, &bin_dir(&self.attempts)) {
             Some(lack) => Err(lack),
-            None => Ok(point_of(Path::new(&body.cwd))),
+            None => Ok(mount_point(Path::new(&body.cwd))),
         })
     }
 }
@@ -195,13 +195,13 @@ mod tests {
 
     /// Whether the answer about `asked` comes from the last process, which has the agent's rights. No other process can be made.
     async fn is_answered_by_last(asked: Option<User>, said: &str) -> bool {
-        let lookers = Lookers::new(Forker::new(&["/no/such/program".into()]));
+        let lookers = HelperPool::new(Zygote::new(&["/no/such/program".into()]));
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         theirs.write_all(said.as_bytes()).await.unwrap();
         *lookers.last() = Some((None, BufReader::new(ours)));
-        let question = Question { user: asked, node: "n1".into(), attempts: "/".into(), body: Vec::new() };
-        let answer = lookers.ask(&question, Duration::from_secs(10)).await;
-        assert!(!matches!(answer, Answer::Silent), "no file system is to blame");
+        let question = PreflightRequest { user: asked, node: "n1".into(), attempts: "/".into(), body: Vec::new() };
+        let answer = lookers.check(&question, Duration::from_secs(10)).await;
+        assert!(!matches!(answer, ProbeResult::Silent), "no file system is to blame");
         answer.found().is_some()
     }
 

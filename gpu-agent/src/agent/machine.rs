@@ -17,8 +17,8 @@ use crate::discovery::machine::{Gpu, PcieClass, Survey};
 use crate::discovery::{self, BackendError, GpuBackend, Selection, SimBackend, Topology};
 
 /// How long after a boot to wait for GPUs that have not joined their NVLink fabric.
-const FABRIC_WITHIN_MS: u64 = 600_000;
-const FABRIC_LOOK: Duration = Duration::from_secs(1);
+const FABRIC_TIMEOUT_MS: u64 = 600_000;
+const FABRIC_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What this machine has, as the agent registers and uses it.
 #[derive(Clone, Debug, Default)]
@@ -73,7 +73,7 @@ pub async fn discover(
     if let Some(sim) = opened.simulated {
         take_commands(&identity.dir, sim).map_err(Error::io("the simulated machine's socket"))?;
     }
-    Ok((Hardware::of(&facts), opened.backend))
+    Ok((Hardware::from_survey(&facts), opened.backend))
 }
 
 /// Blocks while the GPUs join their fabric: on an NVSwitch machine that may take minutes after a boot. Later than that
@@ -82,13 +82,13 @@ fn survey_once_joined(backend: &dyn GpuBackend, since_boot_ms: impl Fn() -> u64)
     let mut said = false;
     loop {
         let facts = discovery::survey(backend)?;
-        if !facts.inventory.joining || since_boot_ms() > FABRIC_WITHIN_MS {
+        if !facts.inventory.joining || since_boot_ms() > FABRIC_TIMEOUT_MS {
             return Ok(facts);
         }
         if !std::mem::replace(&mut said, true) {
             tracing::warn!(notes = ?facts.inventory.notes, "the agent waits for the NVLink fabric of this machine");
         }
-        std::thread::sleep(FABRIC_LOOK);
+        std::thread::sleep(FABRIC_POLL_INTERVAL);
     }
 }
 
@@ -111,7 +111,7 @@ fn take_commands(dir: &Path, sim: Arc<SimBackend>) -> std::io::Result<()> {
 }
 
 impl Hardware {
-    fn of(facts: &Survey) -> Self {
+    fn from_survey(facts: &Survey) -> Self {
         let domain = |node: Option<u32>| facts.host.numa.iter().position(|numa| Some(numa.node) == node).unwrap_or(0);
         let gpus = facts.inventory.gpus.iter().map(|gpu| v1::GpuFacts {
             uuid: gpu.uuid.clone(),
@@ -194,7 +194,7 @@ mod tests {
     fn a_simulated_machine_is_registered_whole_and_pins_nothing() {
         let selection = Selection::parse(Some("sim:hgx-h100"), None).unwrap();
         let opened = discovery::open(&selection, "n1", 7).unwrap();
-        let machine = Hardware::of(&discovery::survey(opened.backend.as_ref()).unwrap());
+        let machine = Hardware::from_survey(&discovery::survey(opened.backend.as_ref()).unwrap());
         assert!(machine.simulated && machine.cpus_by_numa.is_empty() && machine.files.is_empty());
         assert_eq!((machine.gpus.len(), machine.links.gpus), (8, 8));
         assert_eq!((machine.links.nvlinks.len(), machine.links.pci.len(), machine.links.numa.len()), (64, 64, 8));

@@ -9,16 +9,16 @@ use proto::names;
 use tokio::net::TcpListener;
 
 /// How long a machine tries to reach that of rank 0.
-const REACHES: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two tries.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long that one waits for the others before rank 0 gets its port. Agents of earlier releases don't come.
-const COMES: Duration = Duration::from_secs(5);
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a machine that was not reached is told to operators.
-const TOLD: Duration = Duration::from_secs(600);
+const WARNING_TTL: Duration = Duration::from_secs(600);
 
 /// Waits until so many machines have come. The port is free afterwards.
-pub async fn receive(port: std::net::TcpListener, others: u32) {
+pub async fn accept_peers(port: std::net::TcpListener, others: u32) {
     let all = async {
         port.set_nonblocking(true)?;
         let port = TcpListener::from_std(port)?;
@@ -26,7 +26,7 @@ pub async fn receive(port: std::net::TcpListener, others: u32) {
         while left > 0 {
             // Without the port the machines that are still to come would be refused, so no failure gives it up.
             let Ok((visitor, _)) = port.accept().await else {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             };
             // An orderly end of the connection would keep the port from rank 0 for a minute.
@@ -35,7 +35,7 @@ pub async fn receive(port: std::net::TcpListener, others: u32) {
         }
         Ok::<_, io::Error>(())
     };
-    match tokio::time::timeout(COMES, all).await {
+    match tokio::time::timeout(ACCEPT_TIMEOUT, all).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "the other machines of a gang were not awaited"),
         Err(_) => tracing::warn!("not all machines of a gang have reached this one: its ranks start all the same"),
@@ -44,7 +44,7 @@ pub async fn receive(port: std::net::TcpListener, others: u32) {
 
 /// Connects to rank 0's port, `host:port`, until that succeeds or the time for it is over. `waits`: its agent keeps the port for
 /// this. The error goes on from the name of the machine.
-pub async fn reach(master: &str, waits: bool) -> Result<(), String> {
+pub async fn connect_to_master(master: &str, waits: bool) -> Result<(), String> {
     let mut failure = None;
     let met = async {
         while let Err(error) = names::connect(master).await {
@@ -52,17 +52,17 @@ pub async fn reach(master: &str, waits: bool) -> Result<(), String> {
                 break;
             }
             failure = Some(error);
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     };
-    let is_over = tokio::time::timeout(REACHES, met).await.is_err();
+    let is_over = tokio::time::timeout(CONNECT_TIMEOUT, met).await.is_err();
     match failure.filter(|_| is_over) {
         Some(error) if keeps_apart(&error) => Err(format!("at {master}: {error}")),
         Some(error) => {
             tracing::warn!(%error, "whether {master} can be reached is not known: the ranks start all the same");
             Ok(())
         }
-        None if is_over => Err(format!("at {master}: no answer within {} s", REACHES.as_secs())),
+        None if is_over => Err(format!("at {master}: no answer within {} s", CONNECT_TIMEOUT.as_secs())),
         None => Ok(()),
     }
 }
@@ -88,18 +88,18 @@ fn keeps_apart(error: &io::Error) -> bool {
 
 /// The last machine that was not reached. Clones share it.
 #[derive(Clone, Default)]
-pub struct Unreached(Arc<Mutex<Option<(Instant, String)>>>);
+pub struct UnreachablePeer(Arc<Mutex<Option<(Instant, String)>>>);
 
-impl Unreached {
-    /// `why`: as [`reach`] says it; `None` = a machine was reached.
+impl UnreachablePeer {
+    /// `why`: as [`connect_to_master`] says it; `None` = a machine was reached.
     pub fn note(&self, why: Option<String>) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = why.map(|why| (Instant::now(), why));
     }
 
     /// A remark for operators, as a clause without a full stop.
-    pub fn told(&self) -> Option<String> {
+    pub fn warning(&self) -> Option<String> {
         let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let (_, why) = last.filter(|(at, _)| at.elapsed() < TOLD)?;
+        let (_, why) = last.filter(|(at, _)| at.elapsed() < WARNING_TTL)?;
         Some(format!("it could not reach another machine of a job {why}; look at the firewalls of both"))
     }
 }
@@ -114,18 +114,18 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let master = address.to_string();
-        let (began, receiving) = (Instant::now(), tokio::spawn(receive(listener, 2)));
+        let (began, receiving) = (Instant::now(), tokio::spawn(accept_peers(listener, 2)));
         for _ in 0..2 {
-            reach(&master, true).await.unwrap();
+            connect_to_master(&master, true).await.unwrap();
         }
         receiving.await.unwrap();
-        assert!(began.elapsed() < COMES, "nothing else is waited for");
+        assert!(began.elapsed() < ACCEPT_TIMEOUT, "nothing else is waited for");
         // Without SO_REUSEADDR, as a job may bind it.
         let socket =
             rustix::net::socket(rustix::net::AddressFamily::INET, rustix::net::SocketType::STREAM, None).unwrap();
         wait_until("the port is free", || rustix::net::bind(&socket, &address).is_ok());
-        assert_eq!(reach(&master, false).await, Ok(()), "the machine answers");
-        assert!(reach(&master, true).await.unwrap_err().starts_with(&format!("at {master}: ")));
+        assert_eq!(connect_to_master(&master, false).await, Ok(()), "the machine answers");
+        assert!(connect_to_master(&master, true).await.unwrap_err().starts_with(&format!("at {master}: ")));
     }
 
     /// Rank 0's agent ends a connection once it has taken it, at times before the other side has seen that it was made.
@@ -138,7 +138,7 @@ mod tests {
             visitor.set_nonblocking(true).unwrap();
             tokio::net::TcpStream::from_std(visitor).unwrap().set_zero_linger().unwrap();
         };
-        let (reached, ()) = tokio::join!(biased; reach(&master, true), end);
+        let (reached, ()) = tokio::join!(biased; connect_to_master(&master, true), end);
         assert_eq!(reached, Ok(()));
     }
 
@@ -149,10 +149,10 @@ mod tests {
         let address = socket.local_addr().unwrap();
         let master = address.to_string();
         let open = async {
-            tokio::time::sleep(AGAIN * 3).await;
-            receive(socket.listen(1).unwrap().into_std().unwrap(), 1).await;
+            tokio::time::sleep(RETRY_DELAY * 3).await;
+            accept_peers(socket.listen(1).unwrap().into_std().unwrap(), 1).await;
         };
-        let (reached, ()) = tokio::join!(reach(&master, true), open);
+        let (reached, ()) = tokio::join!(connect_to_master(&master, true), open);
         assert_eq!(reached, Ok(()));
     }
 
@@ -172,11 +172,11 @@ mod tests {
 
     #[test]
     fn a_machine_that_is_not_reached_is_told_until_one_is() {
-        let unreached = Unreached::default();
-        assert_eq!(unreached.told(), None);
+        let unreached = UnreachablePeer::default();
+        assert_eq!(unreached.warning(), None);
         unreached.note(Some("at g1:29500: no answer within 3 s".into()));
-        assert!(unreached.told().unwrap().contains("at g1:29500: no answer"));
+        assert!(unreached.warning().unwrap().contains("at g1:29500: no answer"));
         unreached.note(None);
-        assert_eq!(unreached.told(), None);
+        assert_eq!(unreached.warning(), None);
     }
 }

@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use proto::v1::{MeasureReply, MeasuredGpu, MeasuredRank};
 
 use super::attempts::Attempts;
-use super::conditions::EVERY;
+use super::conditions::POLL_INTERVAL;
 use crate::discovery::vitals::Load;
-use crate::shim::glance::Processes;
-use crate::shim::record::{Ended, Outcome};
+use crate::shim::glance::ProcessSnapshot;
+use crate::shim::record::{ExitRecord, Outcome};
 
 /// Looks at processes take at most this part of the time, however often callers ask.
-const PART: u32 = 20;
+const DUTY_CYCLE_DIVISOR: u32 = 20;
 
 /// Clones share the state.
 #[derive(Clone)]
-pub struct Meter {
+pub struct UsageMeter {
     attempts: Attempts,
     /// The attempts that run, by token, with their GPUs that were seen, by UUID. Never held while a file is read.
     running: Arc<Mutex<BTreeMap<u64, BTreeMap<String, Gpu>>>>,
@@ -40,13 +40,13 @@ struct Ranks {
     good_until: Option<Instant>,
 }
 
-impl Meter {
+impl UsageMeter {
     pub fn new(attempts: Attempts) -> Self {
         Self { attempts, running: Arc::default(), ranks: Arc::default() }
     }
 
     /// Takes in which attempts run on which GPUs, and the looks at GPUs since the last call.
-    pub fn see<'a>(&self, parts: impl Iterator<Item = (u64, &'a [String])>, loads: &[(String, Load)]) {
+    pub fn observe<'a>(&self, parts: impl Iterator<Item = (u64, &'a [String])>, loads: &[(String, Load)]) {
         let mut running = lock(&self.running);
         let mut before = std::mem::take(&mut *running);
         let at = Instant::now();
@@ -68,12 +68,12 @@ impl Meter {
     pub async fn watch(self) {
         let mut took = Duration::ZERO;
         loop {
-            tokio::time::sleep(EVERY.max(took * PART)).await;
+            tokio::time::sleep(POLL_INTERVAL.max(took * DUTY_CYCLE_DIVISOR)).await;
             let (meter, began) = (self.clone(), Instant::now());
             if tokio::task::spawn_blocking(move || meter.look_at_all()).await.is_err() {
                 return;
             }
-            took = began.elapsed().min(EVERY);
+            took = began.elapsed().min(POLL_INTERVAL);
         }
     }
 
@@ -83,20 +83,20 @@ impl Meter {
         if tokens.is_empty() {
             return;
         }
-        let processes = Processes::now();
+        let processes = ProcessSnapshot::now();
         for token in tokens {
             self.look(token, &processes, lock(&self.ranks).entry(token).or_default());
         }
     }
 
-    fn look(&self, token: u64, processes: &Processes, known: &mut Ranks) {
-        let Ok(kept) = self.attempts.kept(token) else { return };
+    fn look(&self, token: u64, processes: &ProcessSnapshot, known: &mut Ranks) {
+        let Ok(kept) = self.attempts.read_record(token) else { return };
         for rank in kept.live.first_rank..kept.live.first_rank + kept.live.ranks {
             let dir = self.attempts.rank_dir(token, rank);
             let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-            let (mem_mib, peak_mib, cpu_ms) = match Ended::read(&dir) {
-                Ok(Some(Ended { outcome: Outcome::Exited { used, .. }, .. })) => (0, used.peak_mib, used.cpu_ms),
-                _ => match processes.of_rank(&dir) {
+            let (mem_mib, peak_mib, cpu_ms) = match ExitRecord::read(&dir) {
+                Ok(Some(ExitRecord { outcome: Outcome::Exited { used, .. }, .. })) => (0, used.peak_mib, used.cpu_ms),
+                _ => match processes.sample_rank(&dir) {
                     Some(now) => (mib(now.bytes), mib(now.peak_bytes), now.cpu_ms),
                     None => continue,
                 },
@@ -112,8 +112,8 @@ impl Meter {
         let mut all = lock(&self.ranks);
         let (known, began) = (all.entry(token).or_default(), Instant::now());
         if known.good_until.is_none_or(|until| until <= began) {
-            self.look(token, &Processes::now(), known);
-            known.good_until = Some(began + (began.elapsed() * PART).min(EVERY));
+            self.look(token, &ProcessSnapshot::now(), known);
+            known.good_until = Some(began + (began.elapsed() * DUTY_CYCLE_DIVISOR).min(POLL_INTERVAL));
         }
         let ranks = known.each.values().copied().collect();
         drop(all);

@@ -11,12 +11,12 @@ use rustix::fs::{Access, StatVfsMountFlags, access, fstatvfs};
 use serde::{Deserialize, Serialize};
 
 use super::{attached, environment};
-use crate::shim::inside::is_of_images;
+use crate::shim::inside::is_image_dir;
 use crate::shim::{command, place};
 
 /// Something that a job needs and this machine lacks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lack {
+pub struct UnmetRequirement {
     /// As in [`v1::SeekRequest`]; empty = others may have it, and it is not known that they do.
     pub what: String,
     /// A clause without a full stop.
@@ -33,21 +33,21 @@ pub fn directory(body: &v1::JobBody) -> String {
 
 /// The first thing that is missing. `whose`: how texts call the job's user, and this machine's name. `program_dir` ends
 /// the job's PATH.
-pub fn missing(body: &v1::JobBody, whose: (&str, &str), program_dir: &Path) -> Option<Lack> {
+pub fn first_unmet(body: &v1::JobBody, whose: (&str, &str), program_dir: &Path) -> Option<UnmetRequirement> {
     let node = whose.1;
     let mounts = || body.mounts.iter().map(|mount| &mount.source).find(|source| fs::metadata(source).is_err());
     let source = || {
         let source = mounts()?;
-        Some(Lack { what: format!("directory {source}"), why: format!("there is no {source} on {node}") })
+        Some(UnmetRequirement { what: format!("directory {source}"), why: format!("there is no {source} on {node}") })
     };
     let own = || if body.image.is_empty() { of_path(body, node, program_dir) } else { None };
     of_directory(body, whose).or_else(source).or_else(own)
 }
 
-fn of_directory(body: &v1::JobBody, whose: (&str, &str)) -> Option<Lack> {
+fn of_directory(body: &v1::JobBody, whose: (&str, &str)) -> Option<UnmetRequirement> {
     let cwd = Path::new(&body.cwd);
     // The image may have a directory that the machine lacks.
-    let is_of_image = !body.image.is_empty() && (body.cwd_inode == 0 || is_of_images(cwd));
+    let is_of_image = !body.image.is_empty() && (body.cwd_inode == 0 || is_image_dir(cwd));
     if body.cwd.is_empty() || is_of_image {
         return None;
     }
@@ -60,7 +60,7 @@ fn of_directory(body: &v1::JobBody, whose: (&str, &str)) -> Option<Lack> {
             Ok(()) => return None,
         },
     };
-    Some(Lack { what: directory(body), why })
+    Some(UnmetRequirement { what: directory(body), why })
 }
 
 fn is_read_only(dir: &File) -> bool {
@@ -68,7 +68,7 @@ fn is_read_only(dir: &File) -> bool {
 }
 
 /// The environment and the program.
-fn of_path(body: &v1::JobBody, node: &str, program_dir: &Path) -> Option<Lack> {
+fn of_path(body: &v1::JobBody, node: &str, program_dir: &Path) -> Option<UnmetRequirement> {
     let mut env: BTreeMap<String, String> =
         body.env.iter().map(|(name, value)| (name.clone(), value.clone())).collect();
     let path = env.entry("PATH".to_owned());
@@ -76,11 +76,11 @@ fn of_path(body: &v1::JobBody, node: &str, program_dir: &Path) -> Option<Lack> {
     super::program::append(path, program_dir);
     if let Some(name) = place::settle(&mut env) {
         let why = format!("the environment {name} is not on {node}");
-        return Some(Lack { what: format!("environment {name}"), why });
+        return Some(UnmetRequirement { what: format!("environment {name}"), why });
     }
     let program = program(body, OsStr::new(&env["PATH"]))?;
     let place = if program.contains('/') { "" } else { " in PATH" };
-    Some(Lack { why: format!("there is no {program}{place} on {node}"), what: format!("program {program}") })
+    Some(UnmetRequirement { why: format!("there is no {program}{place} on {node}"), what: format!("program {program}") })
 }
 
 /// The job's program or what a script needs to start, if it is not here.
@@ -104,7 +104,7 @@ fn program(body: &v1::JobBody, path: &OsStr) -> Option<String> {
             }
         }
     }?;
-    let interpreter = command::interpreter(&line).filter(|_| !command::ends_in_return(&line))?;
+    let interpreter = command::interpreter(&line).filter(|_| !command::has_crlf(&line))?;
     if !cwd.join(&interpreter).exists() {
         return (!is_below(&interpreter)).then(|| interpreter.display().to_string());
     }
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     fn what(body: &v1::JobBody) -> Option<String> {
-        missing(body, ("ann", "gpu1"), Path::new("")).map(|lack| lack.what)
+        first_unmet(body, ("ann", "gpu1"), Path::new("")).map(|lack| lack.what)
     }
 
     fn runs(program: &str) -> v1::JobBody {
@@ -165,7 +165,7 @@ mod tests {
         let image = |body| v1::JobBody { image: "pytorch".into(), ..body };
         assert_eq!(what(&image(v1::JobBody { cwd: "/workspace/x".into(), ..runs("no-such-program") })), None);
         let mounts = vec![v1::Mount { source: "/no/data".into(), ..Default::default() }];
-        let lack = missing(&image(v1::JobBody { mounts, ..runs("sh") }), ("ann", "gpu1"), Path::new("")).unwrap();
+        let lack = first_unmet(&image(v1::JobBody { mounts, ..runs("sh") }), ("ann", "gpu1"), Path::new("")).unwrap();
         assert_eq!((lack.what.as_str(), lack.why.as_str()), ("directory /no/data", "there is no /no/data on gpu1"));
     }
 }

@@ -92,8 +92,8 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use containers::Programs;
-use declared::Declared;
+use containers::RuntimeChoice;
+use declared::DeviceDeclaration;
 pub use home::host_name;
 use proto::Secret;
 pub use run::run;
@@ -102,11 +102,11 @@ use trust::Ca;
 use crate::shim::record::Containment;
 
 /// How long the output of an ended attempt is kept.
-pub const KEEP_OUTPUT: Duration = Duration::from_secs(30 * 24 * 3_600);
+pub const DEFAULT_OUTPUT_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
 
 /// The containment that the user asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hold {
+pub enum ContainmentChoice {
     PidNamespace,
     Cgroup,
     Weak,
@@ -151,13 +151,13 @@ pub struct Options {
     /// The leader runs on this machine: leases count only the time in which it is awake, here and in the shims.
     pub awake: bool,
     /// `None` = the strongest containment that works here.
-    pub hold: Option<Hold>,
+    pub hold: Option<ContainmentChoice>,
     /// Ports to choose MASTER_PORT from.
     pub ports: RangeInclusive<u16>,
     /// How long the output and the directory of an ended attempt stay, unless the disk is short.
     pub keep_output: Duration,
     /// Bytes of a rank's output that are kept whole; beyond them only the beginning and the end stay. 0 = all, `None` =
-    /// a share of the disk's free space ([`Space::share`](crate::shim::space::Space::share)).
+    /// a share of the disk's free space ([`DiskSpace::share`](crate::shim::space::DiskSpace::share)).
     pub output_limit: Option<u64>,
     /// A rank that has not become its command after this time counts as hanging.
     pub hangs_after: Duration,
@@ -170,9 +170,9 @@ pub struct Options {
     /// How long the driver has to free the memory of a job that ended.
     pub frees_within: Duration,
     /// Devices beside the GPUs.
-    pub devices: Vec<Declared>,
+    pub devices: Vec<DeviceDeclaration>,
     /// By which programs jobs may run in containers.
-    pub containers: Programs,
+    pub containers: RuntimeChoice,
     /// How long an image that the agent fetched stays after its last use.
     pub keep_images: Duration,
     /// Bytes that such images may take together; `None` = as much as the disk has.
@@ -198,21 +198,21 @@ impl Options {
             limit_memory: false,
             insecure: false,
             allowed_accounts: trust::AllowedAccounts::All,
-            shim: vec![crate::shim::OWN.into(), "shim".into()],
+            shim: vec![crate::shim::SELF_EXE.into(), "shim".into()],
             containment: None,
             awake: false,
             hold: None,
-            ports: ports::DEFAULT,
-            keep_output: KEEP_OUTPUT,
+            ports: ports::DEFAULT_RANGE,
+            keep_output: DEFAULT_OUTPUT_TTL,
             output_limit: None,
-            hangs_after: shims::HANGS_AFTER,
+            hangs_after: shims::DEFAULT_START_TIMEOUT,
             exclusive: false,
             checks: checks::DIR.into(),
-            look_every: conditions::EVERY,
-            frees_within: turnover::GRACE,
+            look_every: conditions::POLL_INTERVAL,
+            frees_within: turnover::DEFAULT_GPU_RELEASE_TIMEOUT,
             devices: Vec::new(),
-            containers: Programs::None,
-            keep_images: containers::KEEP_IMAGES,
+            containers: RuntimeChoice::None,
+            keep_images: containers::DEFAULT_IMAGE_TTL,
             image_space: None,
         }
     }
@@ -220,7 +220,7 @@ impl Options {
 
 /// Why the agent left.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Left {
+pub enum ExitReason {
     /// The agent was told to stop. Jobs go on under their shims.
     Stopped,
     /// Another agent registered this node later, or the cluster is of an older generation than this agent knows; jobs
@@ -248,7 +248,7 @@ pub enum Error {
     #[error("this directory is used by {0}: each machine needs a --dir of its own")]
     Shared(String),
     #[error("{0}")]
-    Unseen(unseen::Jobs),
+    Unseen(unseen::InvisibleJobs),
     #[error("{0}")]
     Rights(String),
     #[error("{0}")]

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::clock::wall_ms;
-use crate::shim::record::replace;
+use crate::shim::record::write_atomically;
 
 const FILE: &str = "mounts";
 /// Mounts that are remembered, and how long after their last use.
-const KNOWN: usize = 32;
-const KEPT_MS: u64 = 30 * DAY_MS;
+const MAX_MOUNTS: usize = 32;
+const MOUNT_TTL_MS: u64 = 30 * DAY_MS;
 /// How often a later use is written down.
 const DAY_MS: u64 = 24 * 3_600 * 1_000;
 
@@ -43,8 +43,8 @@ impl Mounts {
             return;
         }
         known.insert(point, now_ms);
-        known.retain(|_, used_ms| now_ms.saturating_sub(*used_ms) < KEPT_MS);
-        while known.len() > KNOWN {
+        known.retain(|_, used_ms| now_ms.saturating_sub(*used_ms) < MOUNT_TTL_MS);
+        while known.len() > MAX_MOUNTS {
             let oldest = known.iter().min_by_key(|(_, used_ms)| **used_ms).map(|(point, _)| point.clone());
             known.remove(&oldest.unwrap_or_default());
         }
@@ -52,7 +52,7 @@ impl Mounts {
         // The agent's directory may hang.
         drop(known);
         if let Ok(text) = text
-            && let Err(error) = replace(&self.path, &text, false)
+            && let Err(error) = write_atomically(&self.path, &text, false)
         {
             tracing::debug!(%error, "the mounts that jobs use were not noted");
         }
@@ -74,7 +74,7 @@ fn device(path: &Path) -> Option<u64> {
 }
 
 /// Where the file system with this directory is mounted; `None` = it is the root's.
-pub fn point_of(dir: &Path) -> Option<PathBuf> {
+pub fn mount_point(dir: &Path) -> Option<PathBuf> {
     let own = device(dir)?;
     let top = dir.ancestors().take_while(|above| device(above) == Some(own)).last()?;
     top.parent().map(|_| top.to_owned())
@@ -102,14 +102,14 @@ mod tests {
         let again = Mounts::open(dir.path());
         assert_eq!(again.missing(&point.join("ann")), Some(point.clone()));
         assert_eq!((again.missing(dir.path()), again.missing(Path::new("/proc/self"))), (None, None));
-        again.note_at("/sys".into(), KEPT_MS + 1);
+        again.note_at("/sys".into(), MOUNT_TTL_MS + 1);
         assert_eq!(again.missing(&point.join("ann")), None);
     }
 
     #[test]
     fn a_directory_belongs_to_the_mount_above_it() {
-        assert_eq!(point_of(Path::new("/proc/self/fd")), Some("/proc".into()));
-        assert_eq!((point_of(Path::new("/")), point_of(Path::new("/no/such/dir"))), (None, None));
+        assert_eq!(mount_point(Path::new("/proc/self/fd")), Some("/proc".into()));
+        assert_eq!((mount_point(Path::new("/")), mount_point(Path::new("/no/such/dir"))), (None, None));
         assert!(is_mounted(Path::new("/proc")) && !is_mounted(Path::new("/proc/self")));
     }
 }

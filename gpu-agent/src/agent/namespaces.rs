@@ -9,18 +9,18 @@ use tokio::sync::Notify;
 
 use super::rights::probe;
 
-const AGAIN: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Clones share the state.
 #[derive(Clone, Default)]
-pub struct Namespaces {
+pub struct NamespaceMonitor {
     refused: Arc<Mutex<Option<String>>>,
     doubted: Arc<Notify>,
 }
 
-impl Namespaces {
+impl NamespaceMonitor {
     /// Call this after a start that failed through the machine's fault: missing namespaces may be the cause.
-    pub fn doubt(&self) {
+    pub fn request_recheck(&self) {
         self.doubted.notify_one();
     }
 
@@ -29,12 +29,12 @@ impl Namespaces {
         self.refused.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// `kind`: the shim's probe argument, from [`kind_of`](super::rights::kind_of).
+    /// `kind`: the shim's probe argument, from [`probe_argument`](super::rights::probe_argument).
     pub async fn watch(self, shim: Vec<OsString>, kind: &'static str) {
         loop {
             self.doubted.notified().await;
             while self.is_refused(&shim, kind).await {
-                tokio::time::sleep(AGAIN).await;
+                tokio::time::sleep(PROBE_INTERVAL).await;
             }
         }
     }
@@ -63,7 +63,7 @@ mod tests {
         // Stands in for the shim's probe.
         let script = format!("test -e {} || {{ echo 'ares shim: the limit is 0' >&2; exit 1; }}", file.display());
         let shim: Vec<OsString> = vec!["sh".into(), "-c".into(), script.into()];
-        let namespaces = Namespaces::default();
+        let namespaces = NamespaceMonitor::default();
         assert!(namespaces.is_refused(&shim, "pidns").await);
         assert_eq!(namespaces.refused().as_deref(), Some("the limit is 0"));
         std::fs::write(file, "").unwrap();

@@ -17,16 +17,16 @@ use proto::v1;
 use rustix::process::geteuid;
 use tokio::sync::Notify;
 
-use super::attempts::kept_in;
+use super::attempts::read_foreign_record;
 use crate::shim::record::{PROC, uid_of};
-use crate::shim::{COPIES, OWN};
+use crate::shim::{SELF_FD_DIR, SELF_EXE};
 
 /// Time between two checks.
-const EVERY: Duration = Duration::from_secs(5);
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Another agent's attempt on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Neighbour {
+struct ForeignAttempt {
     /// The attempt's directory.
     dir: PathBuf,
     shims: BTreeSet<i32>,
@@ -36,20 +36,20 @@ struct Neighbour {
 
 /// The other agents' attempts that use this agent's GPUs, and so why those are in use. Clones share them.
 #[derive(Clone, Default)]
-pub struct Neighbours {
+pub struct OtherAgents {
     /// This agent's GPUs, by UUID.
     ours: Arc<[String]>,
-    known: Arc<Mutex<Vec<Neighbour>>>,
+    known: Arc<Mutex<Vec<ForeignAttempt>>>,
 }
 
-impl Neighbours {
-    pub fn of(gpus: &[v1::GpuFacts]) -> Self {
+impl OtherAgents {
+    pub fn new(gpus: &[v1::GpuFacts]) -> Self {
         Self { ours: gpus.iter().map(|gpu| gpu.uuid.clone()).collect(), ..Self::default() }
     }
 
     /// Updates the list, and returns whether it changed. `own`: this agent's directory; `shim`: the program that runs
     /// as a shim.
-    pub fn look(&self, own: &Path, shim: &Path) -> bool {
+    pub fn rescan(&self, own: &Path, shim: &Path) -> bool {
         let found = self.relevant(neighbours(Path::new(PROC), own, &name_of(shim)));
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         for neighbour in found.iter().filter(|found| !known.iter().any(|known| known.dir == found.dir)) {
@@ -65,22 +65,22 @@ impl Neighbours {
     }
 
     /// The neighbours that use a GPU of this agent.
-    fn relevant(&self, mut found: Vec<Neighbour>) -> Vec<Neighbour> {
+    fn relevant(&self, mut found: Vec<ForeignAttempt>) -> Vec<ForeignAttempt> {
         found.retain(|neighbour| self.ours.iter().any(|gpu| neighbour.may_use(gpu)));
         found
     }
 
     pub fn use_of(&self, gpu: &str) -> Option<String> {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known.iter().find(|neighbour| neighbour.may_use(gpu)).map(Neighbour::words)
+        known.iter().find(|neighbour| neighbour.may_use(gpu)).map(ForeignAttempt::words)
     }
 
     /// Runs for as long as the agent lives.
     pub async fn watch(self, own: PathBuf, shim: PathBuf, changed: Arc<Notify>) {
         loop {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(SCAN_INTERVAL).await;
             let (neighbours, own, shim) = (self.clone(), own.clone(), shim.clone());
-            match tokio::task::spawn_blocking(move || neighbours.look(&own, &shim)).await {
+            match tokio::task::spawn_blocking(move || neighbours.rescan(&own, &shim)).await {
                 Ok(true) => changed.notify_one(),
                 Ok(false) => {}
                 Err(_) => return,
@@ -89,7 +89,7 @@ impl Neighbours {
     }
 }
 
-impl Neighbour {
+impl ForeignAttempt {
     fn may_use(&self, gpu: &str) -> bool {
         self.gpus.as_ref().is_none_or(|gpus| gpus.iter().any(|used| used == gpu))
     }
@@ -105,11 +105,11 @@ impl Neighbour {
     }
 }
 
-fn neighbours(proc: &Path, own: &Path, name: &str) -> Vec<Neighbour> {
-    let mut found: BTreeMap<PathBuf, Neighbour> = BTreeMap::new();
+fn neighbours(proc: &Path, own: &Path, name: &str) -> Vec<ForeignAttempt> {
+    let mut found: BTreeMap<PathBuf, ForeignAttempt> = BTreeMap::new();
     for Shim { pid, dir, gpus } in shims(proc, own, name).into_iter().filter(|shim| !shim.dir.starts_with(own)) {
-        let gpus = gpus.or_else(|| kept_in(&dir).ok().map(|kept| kept.live.gpus));
-        let neighbour = Neighbour { dir: dir.clone(), shims: BTreeSet::new(), gpus };
+        let gpus = gpus.or_else(|| read_foreign_record(&dir).ok().map(|kept| kept.live.gpus));
+        let neighbour = ForeignAttempt { dir: dir.clone(), shims: BTreeSet::new(), gpus };
         found.entry(dir).or_insert(neighbour).shims.insert(pid);
     }
     found.into_values().collect()
@@ -159,7 +159,7 @@ fn runs_ares(process: &Path) -> bool {
     let exe = process.join("exe");
     match name(&exe) {
         Ok(theirs) => {
-            let is_named_so = theirs.starts_with("ares") || name(Path::new(OWN)).is_ok_and(|ours| ours == theirs);
+            let is_named_so = theirs.starts_with("ares") || name(Path::new(SELF_EXE)).is_ok_and(|ours| ours == theirs);
             is_named_so && !exe.metadata().is_ok_and(|file| file.mode() & SETUID != 0)
         }
         // An unprivileged agent can't see the executables of root's shims, and must still keep off their GPUs.
@@ -169,7 +169,7 @@ fn runs_ares(process: &Path) -> bool {
 
 /// The name of a shim's processes.
 fn name_of(shim: &Path) -> String {
-    let shim = if shim.starts_with(COPIES) { Path::new(OWN) } else { shim };
+    let shim = if shim.starts_with(SELF_FD_DIR) { Path::new(SELF_EXE) } else { shim };
     shim.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
@@ -199,7 +199,7 @@ fn attempt(line: &[u8]) -> Option<(PathBuf, Option<Vec<String>>)> {
 const NONE: &str = "none";
 
 /// The last argument of a shim: its GPUs.
-pub fn argument(gpus: &[String]) -> String {
+pub fn gpus_argument(gpus: &[String]) -> String {
     if gpus.is_empty() { NONE.to_owned() } else { gpus.join(",") }
 }
 
@@ -228,7 +228,7 @@ mod tests {
         }
         let found = |gpus: &[&str]| {
             let facts = |uuid: &&str| v1::GpuFacts { uuid: (*uuid).to_owned(), ..Default::default() };
-            let ours = Neighbours::of(&gpus.iter().map(facts).collect::<Vec<_>>());
+            let ours = OtherAgents::new(&gpus.iter().map(facts).collect::<Vec<_>>());
             let found = ours.relevant(neighbours(proc.path(), Path::new("/own"), "ares"));
             found.into_iter().flat_map(|neighbour| neighbour.shims).collect::<Vec<_>>()
         };

@@ -8,25 +8,25 @@ use std::sync::mpsc::{Sender, channel};
 
 use tokio::runtime::Handle;
 
-use super::files::Files;
+use super::files::IoWatchdog;
 use crate::clock::boot_ms;
 
 /// A write that takes longer than this hangs. It must be noticed well before the next heartbeat's extension.
-const HANGS_MS: u64 = 500;
+const HANG_TIMEOUT_MS: u64 = 500;
 
 type Write = Box<dyn FnOnce() + Send>;
 
 #[derive(Clone)]
-pub struct Pages {
+pub struct ControlWriter {
     queue: Sender<Write>,
     /// When the current write began, in ms of CLOCK_BOOTTIME; 0 = none.
     since: Arc<AtomicU64>,
-    pub files: Files,
+    pub files: IoWatchdog,
 }
 
-impl Pages {
+impl ControlWriter {
     /// `runtime`: where the tasks that follow a write run.
-    pub fn open(files: Files, runtime: Handle) -> std::io::Result<Self> {
+    pub fn open(files: IoWatchdog, runtime: Handle) -> std::io::Result<Self> {
         let (queue, writes) = channel::<Write>();
         let since = Arc::new(AtomicU64::new(0));
         let pages = Self { queue, since: since.clone(), files };
@@ -50,8 +50,8 @@ impl Pages {
         }));
     }
 
-    pub fn hang(&self) -> bool {
+    pub fn is_hung(&self) -> bool {
         let since = self.since.load(Ordering::Acquire);
-        since > 0 && boot_ms().saturating_sub(since) > HANGS_MS
+        since > 0 && boot_ms().saturating_sub(since) > HANG_TIMEOUT_MS
     }
 }

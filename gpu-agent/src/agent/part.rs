@@ -6,8 +6,8 @@ use std::collections::{BTreeSet, HashMap};
 
 use proto::v1;
 
-use super::events::{Container, Root};
-use super::missing::Lack;
+use super::events::{Container, ContainerRoot};
+use super::missing::UnmetRequirement;
 use crate::discovery::vitals::Load;
 use crate::shim::rank::Failure;
 use crate::shim::record::{Cause, Exit, Outcome};
@@ -16,11 +16,11 @@ use crate::shim::record::{Cause, Exit, Outcome};
 const GPU_FAULT: &str = "GPU_FAULT";
 const HUNG: &str = "the job's directory or its command does not answer: look at the file system that it is on";
 /// Longest explanation of a failed launch, in characters.
-const WHY_CHARS: usize = 500;
+const MAX_FAILURE_CHARS: usize = 500;
 
 /// The state of one rank's process, from its shim and its records.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Rank {
+pub enum RankState {
     /// Its container is being made.
     Preparing,
     /// The shim is being started.
@@ -36,28 +36,28 @@ pub enum Rank {
     Vanished,
 }
 
-impl Rank {
+impl RankState {
     pub fn is_alive(&self) -> bool {
-        matches!(self, Rank::Preparing | Rank::Launching | Rank::Waiting | Rank::Hung | Rank::Started)
+        matches!(self, RankState::Preparing | RankState::Launching | RankState::Waiting | RankState::Hung | RankState::Started)
     }
 
     /// Takes in a newer state, which may arrive late: an ended rank never starts again, and a failed start stays
     /// failed.
-    pub fn becomes(&mut self, news: Rank) {
+    pub fn advance(&mut self, news: RankState) {
         match (&*self, news) {
             (known, _) if !known.is_alive() => {}
-            (Rank::Hung, Rank::Ended(_)) => {
-                *self = Rank::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: false, why: HUNG.into() });
+            (RankState::Hung, RankState::Ended(_)) => {
+                *self = RankState::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: false, why: HUNG.into() });
             }
-            (Rank::Hung, Rank::Launching | Rank::Waiting | Rank::Started) => {}
-            (Rank::Started, Rank::Launching | Rank::Waiting) => {}
+            (RankState::Hung, RankState::Launching | RankState::Waiting | RankState::Started) => {}
+            (RankState::Started, RankState::Launching | RankState::Waiting) => {}
             (_, news) => *self = news,
         }
     }
 
     /// Without the time of its end, which another boot's clock told.
     pub fn undated(mut self) -> Self {
-        if let Rank::Ended(Outcome::Exited { at, .. }) = &mut self {
+        if let RankState::Ended(Outcome::Exited { at, .. }) = &mut self {
             *at = 0;
         }
         self
@@ -66,7 +66,7 @@ impl Rank {
     /// When it started, by its exit record; `None` = that does not tell.
     pub fn started_at(&self) -> Option<u64> {
         match self {
-            Rank::Ended(Outcome::Exited { at: at @ 1.., used, .. }) => Some(at.saturating_sub(used.run_ms)),
+            RankState::Ended(Outcome::Exited { at: at @ 1.., used, .. }) => Some(at.saturating_sub(used.run_ms)),
             _ => None,
         }
     }
@@ -74,17 +74,17 @@ impl Rank {
     /// How the rank ended, why, and when (0 = not known).
     fn exit(&self) -> Option<(Exit, &'static str, u64)> {
         match self {
-            Rank::Ended(Outcome::Exited { exit, cause, at, .. }) => Some((*exit, cause.word(), *at)),
+            RankState::Ended(Outcome::Exited { exit, cause, at, .. }) => Some((*exit, cause.as_str(), *at)),
             _ => None,
         }
     }
 }
 
 /// How long the start of an array's task waits to be told with its end: one entry of the cluster's log then does for both.
-const BRIEF_MS: u64 = 10;
+const START_REPORT_DELAY_MS: u64 = 10;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Told {
+struct Acknowledged {
     fetching: bool,
     prepared: bool,
     started: bool,
@@ -95,7 +95,7 @@ struct Told {
 
 /// The content of a report, and the key by which its answer is remembered.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Say {
+pub enum ReportKind {
     Fetching,
     Prepared { port: u32 },
     Started { port: u32 },
@@ -116,7 +116,7 @@ pub struct Part {
     /// The time limit that the shims enforce, 0 = none; `None` = not known since the agent's restart.
     pub limit_ms: Option<u64>,
     /// By local rank.
-    pub ranks: Vec<Rank>,
+    pub ranks: Vec<RankState>,
     /// MASTER_PORT chosen here; 0 = none.
     pub port: u32,
     /// The barrier is open; for a part of one node it is open from the start.
@@ -126,7 +126,7 @@ pub struct Part {
     /// A GPU of it failed: no rank that fails from now on is to blame.
     pub is_excused: bool,
     /// Of its container, once that is made.
-    pub root: Option<Root>,
+    pub root: Option<ContainerRoot>,
     /// Why it can't reach the machine of rank 0.
     pub apart: Option<String>,
     /// What this machine lacks for it; may be empty.
@@ -137,20 +137,20 @@ pub struct Part {
     is_task: bool,
     /// When the last rank started, in ms of CLOCK_BOOTTIME; 0 = not yet, or not known.
     started_at: u64,
-    on_gpus: OnGpus,
-    told: Told,
+    on_gpus: GpuUsage,
+    told: Acknowledged,
 }
 
 /// How the part has used its GPUs since this agent started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct OnGpus {
+struct GpuUsage {
     looks: u64,
     busy_sum: u64,
     peak_mib: u64,
 }
 
 impl Part {
-    pub fn new(lease: &v1::DesiredLease, rank: Rank) -> Self {
+    pub fn new(lease: &v1::DesiredLease, rank: RankState) -> Self {
         Self {
             job_id: lease.job_id,
             first_rank: lease.first_rank,
@@ -170,45 +170,45 @@ impl Part {
             fetches: false,
             is_task: lease.array_job_id != 0,
             started_at: 0,
-            on_gpus: OnGpus::default(),
-            told: Told::default(),
+            on_gpus: GpuUsage::default(),
+            told: Acknowledged::default(),
         }
     }
 
     pub fn is_alive(&self) -> bool {
-        self.ranks.iter().any(Rank::is_alive)
+        self.ranks.iter().any(RankState::is_alive)
     }
 
     /// Whether it waits for its container, or has one and was not launched yet.
     pub fn is_preparing(&self) -> bool {
-        self.ranks.contains(&Rank::Preparing)
+        self.ranks.contains(&RankState::Preparing)
     }
 
     /// Takes in how far its container is.
-    pub fn contain(&mut self, container: Container) {
+    pub fn update_container(&mut self, container: Container) {
         match container {
             _ if !self.is_preparing() => {}
             Container::Fetching => self.fetches = true,
             Container::Made(root) => self.root = Some(root),
             Container::Failed(Failure { node_fault, in_vain, why }) => {
-                self.ranks.fill(Rank::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }));
+                self.ranks.fill(RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }));
             }
         }
     }
 
     /// Does not start it, as this machine lacks what it needs.
-    pub fn give_back(&mut self, Lack { what, why }: Lack) {
-        self.ranks.fill(Rank::Ended(Outcome::LaunchFailed { node_fault: true, in_vain: false, why }));
+    pub fn decline(&mut self, UnmetRequirement { what, why }: UnmetRequirement) {
+        self.ranks.fill(RankState::Ended(Outcome::LaunchFailed { node_fault: true, in_vain: false, why }));
         self.lacks = Some(what);
     }
 
     /// No process is left, and at least one shim died without a record. Only a registration can report that.
     pub fn is_dead(&self) -> bool {
-        !self.is_alive() && self.ranks.contains(&Rank::Vanished)
+        !self.is_alive() && self.ranks.contains(&RankState::Vanished)
     }
 
     pub fn has_started(&self) -> bool {
-        self.ranks.iter().all(|rank| matches!(rank, Rank::Started) || rank.exit().is_some())
+        self.ranks.iter().all(|rank| matches!(rank, RankState::Started) || rank.exit().is_some())
     }
 
     pub fn has(&self, gpu: &str) -> bool {
@@ -217,24 +217,24 @@ impl Part {
 
     /// Whether processes of it ran here, which may have left something on its GPUs.
     pub fn has_run(&self) -> bool {
-        self.ranks.iter().any(|rank| *rank == Rank::Vanished || rank.exit().is_some())
+        self.ranks.iter().any(|rank| *rank == RankState::Vanished || rank.exit().is_some())
     }
 
     /// Whether all ranks did their work; `None` = some were stopped, or did not run.
     pub fn succeeded(&self) -> Option<bool> {
-        let own = |rank: &Rank| rank.exit().filter(|(_, cause, _)| *cause == Cause::Own.word() && !self.is_excused);
-        let did = |rank: &Rank| own(rank).map(|(exit, ..)| exit.code == 0 && exit.signal == 0);
+        let own = |rank: &RankState| rank.exit().filter(|(_, cause, _)| *cause == Cause::Own.as_str() && !self.is_excused);
+        let did = |rank: &RankState| own(rank).map(|(exit, ..)| exit.code == 0 && exit.signal == 0);
         let all: Vec<Option<bool>> = self.ranks.iter().map(did).collect();
         let has_failed = all.contains(&Some(false));
         if has_failed { Some(false) } else { all.iter().all(Option::is_some).then_some(true) }
     }
 
     /// Takes in a newer state of a rank.
-    pub fn see(&mut self, local: usize, rank: Rank, now: u64) {
+    pub fn update_rank(&mut self, local: usize, rank: RankState, now: u64) {
         let had_started = self.has_started();
         let started_at = rank.started_at().unwrap_or(now);
         if let Some(known) = self.ranks.get_mut(local) {
-            known.becomes(rank);
+            known.advance(rank);
         }
         if !had_started && self.has_started() && self.started_at == 0 {
             self.started_at = started_at;
@@ -257,15 +257,15 @@ impl Part {
     }
 
     /// The failed launch to report, if there is one.
-    pub fn failure(&self) -> Option<Say> {
+    pub fn failure(&self) -> Option<ReportKind> {
         if let Some(why) = &self.apart {
-            return Some(Say::LaunchFailed { node_fault: true, in_vain: false, why: why.clone() });
+            return Some(ReportKind::LaunchFailed { node_fault: true, in_vain: false, why: why.clone() });
         }
         self.ranks.iter().find_map(|rank| match rank {
-            Rank::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }) => {
-                Some(Say::LaunchFailed { node_fault: *node_fault, in_vain: *in_vain, why: why.clone() })
+            RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain, why }) => {
+                Some(ReportKind::LaunchFailed { node_fault: *node_fault, in_vain: *in_vain, why: why.clone() })
             }
-            Rank::Hung => Some(Say::LaunchFailed { node_fault: false, in_vain: false, why: HUNG.into() }),
+            RankState::Hung => Some(ReportKind::LaunchFailed { node_fault: false, in_vain: false, why: HUNG.into() }),
             _ => None,
         })
     }
@@ -279,7 +279,7 @@ impl Part {
     fn exits_of(&self, local: &[u32], now: u64) -> Vec<v1::RankExit> {
         let exit = |local: &u32| {
             let (exit, cause, at) = self.ranks.get(*local as usize)?.exit()?;
-            let is_own_failure = cause == Cause::Own.word() && (exit.code != 0 || exit.signal != 0);
+            let is_own_failure = cause == Cause::Own.as_str() && (exit.code != 0 || exit.signal != 0);
             let cause = if self.is_excused && is_own_failure { GPU_FAULT } else { cause };
             Some(v1::RankExit {
                 rank: self.first_rank + local,
@@ -292,7 +292,7 @@ impl Part {
     }
 
     /// Counts a look at one of its GPUs, if it runs.
-    pub fn see_load(&mut self, load: Load) {
+    pub fn record_load(&mut self, load: Load) {
         if !self.is_alive() || !self.has_started() {
             return;
         }
@@ -305,7 +305,7 @@ impl Part {
 
     /// What the ranks used that have ended.
     pub fn consumed(&self) -> v1::Consumption {
-        let OnGpus { looks, busy_sum, peak_mib } = self.on_gpus;
+        let GpuUsage { looks, busy_sum, peak_mib } = self.on_gpus;
         let mut sum = v1::Consumption {
             gpu_looks: looks,
             gpu_busy_sum: busy_sum,
@@ -313,7 +313,7 @@ impl Part {
             ..Default::default()
         };
         for (rank, state) in (self.first_rank..).zip(&self.ranks) {
-            let Rank::Ended(Outcome::Exited { used, .. }) = state else { continue };
+            let RankState::Ended(Outcome::Exited { used, .. }) = state else { continue };
             sum.peak_mem_mib = sum.peak_mem_mib.max(used.peak_mib);
             sum.cpu_ms = sum.cpu_ms.saturating_add(used.cpu_ms);
             sum.run_ms = sum.run_ms.max(used.run_ms);
@@ -324,30 +324,30 @@ impl Part {
     }
 
     /// Everything that the leader has not answered yet, in the order in which it happened.
-    pub fn due(&self) -> Vec<Say> {
+    pub fn due(&self) -> Vec<ReportKind> {
         let mut says = Vec::new();
         if self.is_preparing() {
-            says.extend((self.fetches && !self.told.fetching).then_some(Say::Fetching));
+            says.extend((self.fetches && !self.told.fetching).then_some(ReportKind::Fetching));
             return says;
         }
-        if self.ranks.contains(&Rank::Launching) {
+        if self.ranks.contains(&RankState::Launching) {
             // One rank may have ended while another's shim still starts; that end must be reported after Started.
             return says;
         }
         says.extend(self.failure().filter(|_| !self.told.failed));
-        if !self.told.prepared && !self.open && self.ranks.iter().all(|rank| *rank == Rank::Waiting) {
-            says.push(Say::Prepared { port: self.port });
+        if !self.told.prepared && !self.open && self.ranks.iter().all(|rank| *rank == RankState::Waiting) {
+            says.push(ReportKind::Prepared { port: self.port });
         }
         if !self.told.started && self.has_started() {
-            says.push(Say::Started { port: self.port });
+            says.push(ReportKind::Started { port: self.port });
         }
         let over = !self.is_alive() && !self.is_dead();
         let untold = |local: &u32| !self.told.exits.contains(local) && self.ranks[*local as usize].exit().is_some();
         let exited: Vec<u32> = (0..self.ranks.len() as u32).filter(untold).collect();
         if !exited.is_empty() {
-            says.push(Say::Exited { ranks: exited, released: over });
+            says.push(ReportKind::Exited { ranks: exited, released: over });
         } else if over && !self.told.over {
-            says.push(Say::Released);
+            says.push(ReportKind::Released);
         }
         says
     }
@@ -356,40 +356,40 @@ impl Part {
     pub fn due_at(&self) -> Option<u64> {
         match self.due()[..] {
             [] => None,
-            [Say::Started { .. }] if self.is_task => Some(self.started_at + BRIEF_MS),
+            [ReportKind::Started { .. }] if self.is_task => Some(self.started_at + START_REPORT_DELAY_MS),
             _ => Some(0),
         }
     }
 
     /// The leader recorded the report, or refused it for good.
-    pub fn answered(&mut self, say: &Say) {
+    pub fn acknowledge(&mut self, say: &ReportKind) {
         match say {
-            Say::Fetching => self.told.fetching = true,
-            Say::Prepared { .. } => self.told.prepared = true,
-            Say::Started { .. } => self.told.started = true,
-            Say::LaunchFailed { .. } => self.told.failed = true,
-            Say::Exited { ranks, released } => {
+            ReportKind::Fetching => self.told.fetching = true,
+            ReportKind::Prepared { .. } => self.told.prepared = true,
+            ReportKind::Started { .. } => self.told.started = true,
+            ReportKind::LaunchFailed { .. } => self.told.failed = true,
+            ReportKind::Exited { ranks, released } => {
                 self.told.exits.extend(ranks);
                 self.told.over |= released;
             }
-            Say::Released => self.told.over = true,
+            ReportKind::Released => self.told.over = true,
         }
     }
 
-    pub fn item(&self, token: u64, say: &Say, now: u64) -> v1::ReportItem {
+    pub fn item(&self, token: u64, say: &ReportKind, now: u64) -> v1::ReportItem {
         use v1::report_item::What;
         let what = match say {
-            Say::Fetching => What::Fetching(v1::Fetching {}),
-            Say::Prepared { port } => What::Prepared(v1::Prepared { port: *port }),
-            Say::Started { port } => {
+            ReportKind::Fetching => What::Fetching(v1::Fetching {}),
+            ReportKind::Prepared { port } => What::Prepared(v1::Prepared { port: *port }),
+            ReportKind::Started { port } => {
                 What::Started(v1::Started { port: *port, started_ago_ms: self.started_ago_ms(now) })
             }
-            Say::Exited { ranks, released } => {
+            ReportKind::Exited { ranks, released } => {
                 let consumed = released.then(|| self.consumed());
                 What::Exited(v1::Exited { exits: self.exits_of(ranks, now), released: *released, consumed })
             }
-            Say::Released => What::Released(v1::Released { consumed: Some(self.consumed()) }),
-            Say::LaunchFailed { node_fault, in_vain, why } => What::LaunchFailed(v1::LaunchFailed {
+            ReportKind::Released => What::Released(v1::Released { consumed: Some(self.consumed()) }),
+            ReportKind::LaunchFailed { node_fault, in_vain, why } => What::LaunchFailed(v1::LaunchFailed {
                 node_fault: *node_fault,
                 in_vain: *in_vain,
                 why: shortened(why),
@@ -403,7 +403,7 @@ impl Part {
 
 /// Limits the text, since a command's name can be as long as a job's whole body.
 fn shortened(why: &str) -> String {
-    match why.char_indices().nth(WHY_CHARS) {
+    match why.char_indices().nth(MAX_FAILURE_CHARS) {
         Some((at, _)) => format!("{} ...", &why[..at]),
         None => why.to_owned(),
     }
@@ -412,16 +412,16 @@ fn shortened(why: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shim::record::Used;
+    use crate::shim::record::ResourceUsage;
 
     fn part(ranks: u32) -> Part {
         let lease = v1::DesiredLease { token: 9, ranks, first_rank: 4, ttl_ms: 40_000, ..Default::default() };
-        Part::new(&lease, Rank::Launching)
+        Part::new(&lease, RankState::Launching)
     }
 
-    fn exited(code: i32) -> Rank {
-        let used = Used { peak_mib: 100, cpu_ms: 30, run_ms: 0, out_of_memory: code == 9, oom_killed: code == 9 };
-        Rank::Ended(Outcome::Exited { exit: Exit { code, signal: 0 }, cause: Cause::Own, at: 70, used })
+    fn exited(code: i32) -> RankState {
+        let used = ResourceUsage { peak_mib: 100, cpu_ms: 30, run_ms: 0, out_of_memory: code == 9, oom_killed: code == 9 };
+        RankState::Ended(Outcome::Exited { exit: Exit { code, signal: 0 }, cause: Cause::Own, at: 70, used })
     }
 
     #[test]
@@ -430,9 +430,9 @@ mod tests {
         part.open = true;
         part.ranks[0] = exited(0);
         let says = part.due();
-        assert_eq!(says, vec![Say::Started { port: 0 }, Say::Exited { ranks: vec![0], released: true }]);
+        assert_eq!(says, vec![ReportKind::Started { port: 0 }, ReportKind::Exited { ranks: vec![0], released: true }]);
         for say in &says {
-            part.answered(say);
+            part.acknowledge(say);
         }
         assert!(part.due().is_empty() && part.is_settled());
     }
@@ -441,13 +441,13 @@ mod tests {
     fn each_exit_is_told_at_once_and_the_last_one_releases() {
         let mut part = part(2);
         part.open = true;
-        part.ranks = vec![Rank::Started, exited(3)];
-        part.answered(&Say::Started { port: 0 });
-        assert_eq!(part.due(), vec![Say::Exited { ranks: vec![1], released: false }]);
-        part.answered(&Say::Exited { ranks: vec![1], released: false });
+        part.ranks = vec![RankState::Started, exited(3)];
+        part.acknowledge(&ReportKind::Started { port: 0 });
+        assert_eq!(part.due(), vec![ReportKind::Exited { ranks: vec![1], released: false }]);
+        part.acknowledge(&ReportKind::Exited { ranks: vec![1], released: false });
         assert!(part.due().is_empty());
         part.ranks[0] = exited(0);
-        let last = Say::Exited { ranks: vec![0], released: true };
+        let last = ReportKind::Exited { ranks: vec![0], released: true };
         assert_eq!(part.due(), vec![last.clone()]);
         let Some(v1::report_item::What::Exited(told)) = part.item(9, &last, 9_070).what else { panic!("an exit") };
         let consumed = v1::Consumption { peak_mem_mib: 100, cpu_ms: 60, ..Default::default() };
@@ -464,9 +464,9 @@ mod tests {
     #[test]
     fn gpus_are_looked_at_while_the_part_runs() {
         let mut part = part(1);
-        let see = |part: &mut Part, busy_pct, used_mib| part.see_load(Load { busy_pct, used_mib });
+        let see = |part: &mut Part, busy_pct, used_mib| part.record_load(Load { busy_pct, used_mib });
         see(&mut part, Some(100), 70_000);
-        part.ranks[0] = Rank::Started;
+        part.ranks[0] = RankState::Started;
         see(&mut part, Some(80), 900);
         see(&mut part, Some(20), 300);
         see(&mut part, None, 1_000);
@@ -481,31 +481,31 @@ mod tests {
         let mut part = part(2);
         part.open = true;
         let failed =
-            Rank::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: true, why: "no such command".into() });
-        part.ranks = vec![failed, Rank::Started];
+            RankState::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: true, why: "no such command".into() });
+        part.ranks = vec![failed, RankState::Started];
         assert_eq!(
             part.due(),
-            vec![Say::LaunchFailed { node_fault: false, in_vain: true, why: "no such command".into() }]
+            vec![ReportKind::LaunchFailed { node_fault: false, in_vain: true, why: "no such command".into() }]
         );
-        part.answered(&part.due()[0].clone());
-        part.ranks[1] = Rank::Ended(Outcome::NeverStarted);
-        assert_eq!(part.due(), vec![Say::Released]);
+        part.acknowledge(&part.due()[0].clone());
+        part.ranks[1] = RankState::Ended(Outcome::NeverStarted);
+        assert_eq!(part.due(), vec![ReportKind::Released]);
     }
 
     #[test]
     fn a_start_that_hangs_is_the_jobs_failure_and_released_when_its_process_is_gone() {
         let mut part = part(1);
         part.open = true;
-        for news in [Rank::Waiting, Rank::Hung, Rank::Started] {
-            part.ranks[0].becomes(news);
+        for news in [RankState::Waiting, RankState::Hung, RankState::Started] {
+            part.ranks[0].advance(news);
         }
         let says = part.due();
-        assert!(matches!(&says[..], [Say::LaunchFailed { node_fault: false, .. }]), "{says:?}");
+        assert!(matches!(&says[..], [ReportKind::LaunchFailed { node_fault: false, .. }]), "{says:?}");
         assert!(part.is_alive());
-        part.ranks[0].becomes(exited(0));
-        assert_eq!(part.due(), [says[0].clone(), Say::Released], "not told yet, and over");
-        part.answered(&says[0]);
-        assert_eq!(part.due(), [Say::Released]);
+        part.ranks[0].advance(exited(0));
+        assert_eq!(part.due(), [says[0].clone(), ReportKind::Released], "not told yet, and over");
+        part.acknowledge(&says[0]);
+        assert_eq!(part.due(), [ReportKind::Released]);
     }
 
     #[test]
@@ -521,7 +521,7 @@ mod tests {
         part.is_excused = false;
         part.ranks[1] = exited(0);
         assert_eq!(part.succeeded(), Some(true));
-        part.ranks[1] = Rank::Ended(Outcome::NeverStarted);
+        part.ranks[1] = RankState::Ended(Outcome::NeverStarted);
         assert_eq!(part.succeeded(), None);
     }
 
@@ -529,8 +529,8 @@ mod tests {
     fn a_vanished_shim_is_never_reported_as_released() {
         let mut part = part(2);
         part.open = true;
-        part.ranks = vec![exited(0), Rank::Vanished];
+        part.ranks = vec![exited(0), RankState::Vanished];
         assert!(part.is_dead());
-        assert_eq!(part.due(), vec![Say::Exited { ranks: vec![0], released: false }]);
+        assert_eq!(part.due(), vec![ReportKind::Exited { ranks: vec![0], released: false }]);
     }
 }

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 use std::ops::RangeInclusive;
 
 /// Below Linux's default ephemeral range (32768 and up), next to torchrun's usual port.
-pub const DEFAULT: RangeInclusive<u16> = 29_500..=32_499;
+pub const DEFAULT_RANGE: RangeInclusive<u16> = 29_500..=32_499;
 
 pub struct Ports {
     range: RangeInclusive<u16>,

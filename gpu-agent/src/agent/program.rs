@@ -10,7 +10,7 @@ const DIR: &str = "bin";
 const NAME: &str = "ares";
 
 /// That directory, by the directory of all attempts.
-pub fn dir_beside(attempts: &Path) -> PathBuf {
+pub fn bin_dir(attempts: &Path) -> PathBuf {
     attempts.with_file_name(DIR)
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use proto::{error, reason, v1};
 use tonic::Status;
-use trust::{Met, Tls};
+use trust::{PeerInfo, Tls};
 
 use crate::clock::boot_ms;
 
@@ -26,7 +26,7 @@ pub struct ClusterTime {
 
 impl ClusterTime {
     /// `unix_ms`: 0 = the leader does not tell it.
-    pub fn hear(&self, unix_ms: i64) {
+    pub fn update(&self, unix_ms: i64) {
         if unix_ms > 0 {
             self.ahead_ms.store(unix_ms.saturating_sub_unsigned(boot_ms()), Ordering::Relaxed);
         }
@@ -39,20 +39,20 @@ impl ClusterTime {
     }
 }
 
-pub struct Readers {
+pub struct Authorizer {
     /// `None` in an open cluster. It knows the replicas that were removed.
     pub tls: Option<Tls>,
     pub time: ClusterTime,
 }
 
-impl Readers {
+impl Authorizer {
     /// How long the caller may follow the attempt's output, or the refusal. `user` finds the job's user, for callers
     /// without a permit.
-    pub fn admit(
+    pub fn authorize(
         &self,
         token: u64,
         permit: Option<&v1::Permit>,
-        caller: Option<&Met>,
+        caller: Option<&PeerInfo>,
         user: impl FnOnce() -> Result<String, Status>,
     ) -> Result<Duration, Status> {
         let Some(tls) = &self.tls else { return Ok(Duration::MAX) };
@@ -60,7 +60,7 @@ impl Readers {
             let unheard = || Status::unavailable("this machine has not heard from the cluster since its agent started");
             let now_ms = self.time.now_ms().ok_or_else(unheard)?;
             let refused = |why: &str| error::refusal(reason::NOT_OWNER, why);
-            if trust::signer(&permit.certificates).is_some_and(|replica| tls.has_shut_out(&replica)) {
+            if trust::signer(&permit.certificates).is_some_and(|replica| tls.is_revoked(&replica)) {
                 return Err(refused("the permit is of a replica that was removed from the cluster"));
             }
             return permit.left(token, now_ms, tls.ca()).map_err(refused);
@@ -100,44 +100,44 @@ mod tests {
 
     const NOW: i64 = 1_800_000_000_000;
 
-    fn by(account: &str) -> Met {
+    fn by(account: &str) -> PeerInfo {
         let account = Account { name: account.into(), is_system: false };
-        Met { from: None, via: Via::Plain, key: None, account: Some(account) }
+        PeerInfo { from: None, via: Via::Plain, key: None, account: Some(account) }
     }
 
     /// The reason of a refusal; empty: there is none.
-    fn refusal(readers: &Readers, token: u64, permit: Option<&v1::Permit>, caller: Option<&Met>) -> String {
-        let admitted = readers.admit(token, permit, caller, || Ok("alice".to_owned()));
+    fn refusal(readers: &Authorizer, token: u64, permit: Option<&v1::Permit>, caller: Option<&PeerInfo>) -> String {
+        let admitted = readers.authorize(token, permit, caller, || Ok("alice".to_owned()));
         admitted.err().map(|status| Failure::from(status).reason).unwrap_or_default()
     }
 
     #[test]
     fn a_secure_cluster_asks_for_a_permit_or_the_users_own_account() {
-        let authority = Authority::found().unwrap();
+        let authority = Authority::generate().unwrap();
         let terms = v1::PermitTerms { tokens: vec![7], given_unix_ms: NOW, steps: false };
         let permit = v1::Permit::sign(&terms, &authority.issue(Role::Replica).unwrap()).unwrap();
-        let tls = Tls::of_client(authority.ca()).unwrap();
-        let readers = Readers { tls: Some(tls.clone()), time: ClusterTime::default() };
-        let status = readers.admit(7, Some(&permit), None, || unreachable!("it shows a permit")).unwrap_err();
+        let tls = Tls::for_client(authority.ca()).unwrap();
+        let readers = Authorizer { tls: Some(tls.clone()), time: ClusterTime::default() };
+        let status = readers.authorize(7, Some(&permit), None, || unreachable!("it shows a permit")).unwrap_err();
         assert_eq!(status.code(), tonic::Code::Unavailable, "it can't tell the permit's end");
-        readers.time.clone().hear(NOW);
-        readers.time.hear(0);
-        let left = readers.admit(7, Some(&permit), None, || unreachable!("it shows a permit")).unwrap();
+        readers.time.clone().update(NOW);
+        readers.time.update(0);
+        let left = readers.authorize(7, Some(&permit), None, || unreachable!("it shows a permit")).unwrap();
         assert!((500..=600).contains(&left.as_secs()), "{left:?}");
         let not_owner = reason::NOT_OWNER.name;
         assert_eq!(refusal(&readers, 8, Some(&permit), Some(&by("alice"))), not_owner);
         for (caller, refused) in [
             (None, not_owner),
-            (Some(Met { account: None, ..by("") }), not_owner),
+            (Some(PeerInfo { account: None, ..by("") }), not_owner),
             (Some(by("bob")), not_owner),
             (Some(by("alice")), ""),
             (Some(by("root")), ""),
         ] {
             assert_eq!(refusal(&readers, 7, None, caller.as_ref()), refused, "{caller:?}");
         }
-        let bob = readers.admit(7, None, Some(&by("bob")), || Ok("alice".to_owned())).unwrap_err();
+        let bob = readers.authorize(7, None, Some(&by("bob")), || Ok("alice".to_owned())).unwrap_err();
         assert!(bob.message().starts_with("the job is alice's, and you are bob"), "{bob}");
-        let open = Readers { tls: None, time: ClusterTime::default() };
+        let open = Authorizer { tls: None, time: ClusterTime::default() };
         assert_eq!(refusal(&open, 7, None, None), "");
         let terms = v1::PermitTerms { steps: true, ..terms.clone() };
         let for_steps = v1::Permit::sign(&terms, &authority.issue(Role::Replica).unwrap()).unwrap();
@@ -146,7 +146,7 @@ mod tests {
         assert!(open.check_steps(None).is_ok());
 
         let of_replica = |id| v1::Permit::sign(&terms, &authority.issue_to_replica(id, &[]).unwrap()).unwrap();
-        tls.shut_out([trust::key_of_replica(3)]);
+        tls.revoke_replicas([trust::key_of_replica(3)]);
         for (id, refused) in [(2, ""), (3, not_owner)] {
             assert_eq!(refusal(&readers, 7, Some(&of_replica(id)), None), refused, "replica {id}");
         }

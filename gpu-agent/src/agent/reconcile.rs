@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use proto::v1::DesiredLease;
 
-use super::part::{Part, Rank};
+use super::part::{Part, RankState};
 use crate::shim::watch::SIGTERM;
 
 /// The verdict that sends a job back to the queue.
@@ -45,15 +45,15 @@ pub fn reconcile(desired: &[DesiredLease], actual: &BTreeMap<u64, Part>, ended: 
             Some(part) if part.is_preparing() => {
                 steps.extend(part.root.as_ref().map(|_| Step::Launch { token, open: is_open(lease) }));
             }
-            Some(part) if part.ranks.contains(&Rank::Vanished) || part.failure().is_some() => {
+            Some(part) if part.ranks.contains(&RankState::Vanished) || part.failure().is_some() => {
                 stop(&mut steps, token, part, (SIGTERM, part.grace_ms));
             }
             Some(part) => {
-                let is_there = part.is_alive() && !part.ranks.contains(&Rank::Launching);
+                let is_there = part.is_alive() && !part.ranks.contains(&RankState::Launching);
                 if is_there && part.limit_ms != Some(lease.limit_ms) {
                     steps.push(Step::Limit { token, limit_ms: lease.limit_ms });
                 }
-                if lease.go && !part.open && part.ranks.contains(&Rank::Waiting) {
+                if lease.go && !part.open && part.ranks.contains(&RankState::Waiting) {
                     steps.push(Step::Open { token });
                 }
             }
@@ -75,7 +75,7 @@ fn is_open(lease: &DesiredLease) -> bool {
 fn stop(steps: &mut Vec<Step>, token: u64, part: &Part, (signal, grace_ms): (u8, u64)) {
     if part.is_preparing() {
         steps.push(Step::Decline { token });
-    } else if part.is_alive() && !part.stopping && !part.ranks.contains(&Rank::Launching) {
+    } else if part.is_alive() && !part.stopping && !part.ranks.contains(&RankState::Launching) {
         steps.push(Step::Stop { token, signal, grace_ms });
     }
 }
@@ -95,7 +95,7 @@ fn gpu_in_use(lease: &DesiredLease, actual: &BTreeMap<u64, Part>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::events::{Container, Root};
+    use crate::agent::events::{Container, ContainerRoot};
     use crate::shim::record::{Outcome, Pid};
 
     fn lease(token: u64) -> DesiredLease {
@@ -106,7 +106,7 @@ mod tests {
         DesiredLease { nodes: 2, go, ..lease(token) }
     }
 
-    fn with(lease: &DesiredLease, rank: Rank) -> BTreeMap<u64, Part> {
+    fn with(lease: &DesiredLease, rank: RankState) -> BTreeMap<u64, Part> {
         BTreeMap::from([(lease.token, Part::new(lease, rank))])
     }
 
@@ -118,8 +118,8 @@ mod tests {
     fn a_new_lease_is_launched_and_a_known_one_is_not() {
         let want = [lease(1)];
         assert_eq!(reconcile(&want, &BTreeMap::new(), never), vec![Step::Launch { token: 1, open: true }]);
-        assert_eq!(reconcile(&want, &with(&want[0], Rank::Launching), never), vec![]);
-        assert_eq!(reconcile(&want, &with(&want[0], Rank::Started), never), vec![]);
+        assert_eq!(reconcile(&want, &with(&want[0], RankState::Launching), never), vec![]);
+        assert_eq!(reconcile(&want, &with(&want[0], RankState::Started), never), vec![]);
     }
 
     #[test]
@@ -131,7 +131,7 @@ mod tests {
     fn a_gang_over_nodes_is_prepared_and_opened_once() {
         let mut actual = BTreeMap::new();
         assert_eq!(reconcile(&[gang(1, false)], &actual, never), vec![Step::Launch { token: 1, open: false }]);
-        actual = with(&gang(1, false), Rank::Waiting);
+        actual = with(&gang(1, false), RankState::Waiting);
         assert_eq!(reconcile(&[gang(1, false)], &actual, never), vec![]);
         assert_eq!(reconcile(&[gang(1, true)], &actual, never), vec![Step::Open { token: 1 }]);
         actual.get_mut(&1).unwrap().open = true;
@@ -141,11 +141,11 @@ mod tests {
     #[test]
     fn an_attempt_is_launched_once_its_container_is_made_and_declined_before() {
         let want = [lease(1)];
-        let mut actual = with(&want[0], Rank::Preparing);
+        let mut actual = with(&want[0], RankState::Preparing);
         assert_eq!(reconcile(&want, &actual, never), vec![]);
         assert_eq!(reconcile(&[], &actual, never), vec![Step::Decline { token: 1 }]);
-        let root = Root { holder: Pid { number: 7, start: 1 }, env: BTreeMap::new() };
-        actual.get_mut(&1).unwrap().contain(Container::Made(root));
+        let root = ContainerRoot { holder: Pid { number: 7, start: 1 }, env: BTreeMap::new() };
+        actual.get_mut(&1).unwrap().update_container(Container::Made(root));
         assert_eq!(reconcile(&want, &actual, never), vec![Step::Launch { token: 1, open: true }]);
         let over = [DesiredLease { stop: "CANCELLED".into(), ..lease(1) }];
         assert_eq!(reconcile(&over, &actual, never), vec![Step::Decline { token: 1 }]);
@@ -155,8 +155,8 @@ mod tests {
     fn a_changed_time_limit_is_told_once_the_shims_are_there() {
         let old = lease(1);
         let new = [DesiredLease { limit_ms: 9_000, ..lease(1) }];
-        assert_eq!(reconcile(&new, &with(&old, Rank::Launching), never), vec![]);
-        let mut actual = with(&old, Rank::Started);
+        assert_eq!(reconcile(&new, &with(&old, RankState::Launching), never), vec![]);
+        let mut actual = with(&old, RankState::Started);
         assert_eq!(reconcile(&new, &actual, never), vec![Step::Limit { token: 1, limit_ms: 9_000 }]);
         actual.get_mut(&1).unwrap().limit_ms = Some(9_000);
         assert_eq!(reconcile(&new, &actual, never), vec![]);
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn what_the_set_lacks_is_stopped_once() {
-        let mut actual = with(&lease(1), Rank::Started);
+        let mut actual = with(&lease(1), RankState::Started);
         assert_eq!(reconcile(&[], &actual, never), vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]);
         actual.get_mut(&1).unwrap().stopping = true;
         assert_eq!(reconcile(&[], &actual, never), vec![]);
@@ -174,7 +174,7 @@ mod tests {
     fn only_a_preemption_is_told_by_the_jobs_own_signal() {
         for (stop, signal) in [("PREEMPTED", 10), ("CANCELLED", 15), ("LOST", 15)] {
             let want = [DesiredLease { stop: stop.into(), checkpoint_signal: 10, ..lease(1) }];
-            let steps = reconcile(&want, &with(&want[0], Rank::Started), never);
+            let steps = reconcile(&want, &with(&want[0], RankState::Started), never);
             assert_eq!(steps, vec![Step::Stop { token: 1, signal, grace_ms: 7 }], "{stop}");
         }
     }
@@ -182,9 +182,9 @@ mod tests {
     #[test]
     fn a_stop_waits_until_the_shims_are_there() {
         let want = [DesiredLease { stop: "CANCELLED".into(), ..lease(1) }];
-        assert_eq!(reconcile(&want, &with(&want[0], Rank::Launching), never), vec![]);
+        assert_eq!(reconcile(&want, &with(&want[0], RankState::Launching), never), vec![]);
         assert_eq!(
-            reconcile(&want, &with(&want[0], Rank::Started), never),
+            reconcile(&want, &with(&want[0], RankState::Started), never),
             vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]
         );
     }
@@ -199,20 +199,20 @@ mod tests {
     fn a_gpu_is_not_given_to_a_second_attempt_while_the_first_lives() {
         let old = DesiredLease { gpu_uuids: vec!["GPU-a".into()], ..lease(1) };
         let new = DesiredLease { gpu_uuids: vec!["GPU-a".into()], ..lease(2) };
-        let mut actual = with(&old, Rank::Started);
+        let mut actual = with(&old, RankState::Started);
         assert_eq!(
             reconcile(std::slice::from_ref(&new), &actual, never),
             vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]
         );
-        actual.get_mut(&1).unwrap().ranks[0] = Rank::Ended(Outcome::NeverStarted);
+        actual.get_mut(&1).unwrap().ranks[0] = RankState::Ended(Outcome::NeverStarted);
         assert_eq!(reconcile(&[new], &actual, never), vec![Step::Launch { token: 2, open: true }]);
     }
 
     #[test]
     fn the_ranks_beside_a_vanished_shim_are_stopped() {
         let want = [DesiredLease { ranks: 2, ..lease(1) }];
-        let mut actual = with(&want[0], Rank::Started);
-        actual.get_mut(&1).unwrap().ranks[0] = Rank::Vanished;
+        let mut actual = with(&want[0], RankState::Started);
+        actual.get_mut(&1).unwrap().ranks[0] = RankState::Vanished;
         assert_eq!(reconcile(&want, &actual, never), vec![Step::Stop { token: 1, signal: 15, grace_ms: 7 }]);
     }
 }

@@ -8,12 +8,12 @@ use proto::names;
 use super::Options;
 
 /// Clock difference that is worth a remark, in ms.
-const OFF_MS: u64 = 60_000;
+const MAX_CLOCK_SKEW_MS: u64 = 60_000;
 
 /// How far this machine's wall clock is from the cluster's. Leases do not depend on it, but certificates and file times
 /// do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Clock {
+pub struct ClockSkew {
     /// Ahead of the cluster's clock; negative = behind. The smaller of the last two differences: a message sent before
     /// a suspension may be read after it.
     ahead_ms: i64,
@@ -21,7 +21,7 @@ pub struct Clock {
     said: bool,
 }
 
-impl Clock {
+impl ClockSkew {
     /// `theirs`: ms since 1970; 0 = the leader does not report its clock.
     pub fn compare(&mut self, own: u64, theirs: i64) {
         if theirs <= 0 {
@@ -30,7 +30,7 @@ impl Clock {
         let now_ms = i64::try_from(own).unwrap_or(i64::MAX).saturating_sub(theirs);
         let last_ms = std::mem::replace(&mut self.last_ms, now_ms);
         self.ahead_ms = if last_ms.unsigned_abs() < now_ms.unsigned_abs() { last_ms } else { now_ms };
-        let told = self.told();
+        let told = self.warning();
         match &told {
             Some(off) if !self.said => tracing::warn!("{off}: set it, and let NTP keep it. Jobs go on"),
             None if self.said => tracing::info!("this machine's clock agrees with the cluster's again"),
@@ -40,10 +40,10 @@ impl Clock {
     }
 
     /// The remark as a clause without a full stop.
-    pub fn told(&self) -> Option<String> {
+    pub fn warning(&self) -> Option<String> {
         let off_ms = self.ahead_ms.unsigned_abs();
         let which = if self.ahead_ms > 0 { "ahead of" } else { "behind" };
-        (off_ms > OFF_MS).then(|| format!("its clock is {} {which} the cluster's", span(Duration::from_millis(off_ms))))
+        (off_ms > MAX_CLOCK_SKEW_MS).then(|| format!("its clock is {} {which} the cluster's", format_duration(Duration::from_millis(off_ms))))
     }
 }
 
@@ -60,7 +60,7 @@ pub fn unreachable(options: &Options, replica: &str) -> Option<String> {
 }
 
 /// A duration in its largest unit that gives at least two.
-pub fn span(time: Duration) -> String {
+pub fn format_duration(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -91,10 +91,10 @@ mod tests {
     #[test]
     fn a_clock_that_is_off_is_told_until_it_is_set() {
         const NOW: i64 = 1_800_000_000_000;
-        let mut clock = Clock::default();
+        let mut clock = ClockSkew::default();
         let mut told = |off_s: i64, theirs: i64| {
             clock.compare((NOW + off_s * 1_000).unsigned_abs(), theirs);
-            clock.told()
+            clock.warning()
         };
         assert_eq!(told(59, NOW), None);
         assert_eq!(told(5 * 86_400, NOW), None, "an old word perhaps");

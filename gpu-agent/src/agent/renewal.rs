@@ -14,11 +14,11 @@ use super::session::with_advice;
 use super::{Error, Options, admission};
 
 /// Wait after a failed try.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Clones share what the machine has.
 #[derive(Clone)]
-pub struct Renewal {
+pub struct CertRenewal {
     dir: PathBuf,
     join_token: Secret,
     /// The CA of the certificate in use; `None` in an open cluster.
@@ -35,10 +35,10 @@ struct Next {
     is_asking: bool,
 }
 
-impl Renewal {
+impl CertRenewal {
     /// `options.ca`: that of the certificate in use.
-    pub fn of(options: &Options) -> Result<Self, Error> {
-        let next = Next { ca: admission::next(&options.dir)?, is_asking: false };
+    pub fn new(options: &Options) -> Result<Self, Error> {
+        let next = Next { ca: admission::next_ca(&options.dir)?, is_asking: false };
         Ok(Self {
             dir: options.dir.clone(),
             join_token: options.join_token.clone(),
@@ -59,7 +59,7 @@ impl Renewal {
     }
 
     /// Does what the leader asks for, in the background.
-    pub fn hear(&self, ack: &v1::HeartbeatAck, client: &Client, lane: &Handle) {
+    pub fn handle_request(&self, ack: &v1::HeartbeatAck, client: &Client, lane: &Handle) {
         let Some(wanted) = ack.ca.parse::<Ca>().ok().filter(|wanted| self.used != Some(*wanted)) else { return };
         let use_it = ack.use_ca;
         {
@@ -79,7 +79,7 @@ impl Renewal {
                     let told =
                         if let Error::Refused(refusal) = &error { with_advice(refusal) } else { error.to_string() };
                     tracing::warn!(error = told, "this machine does not have the cluster's next certificate yet");
-                    tokio::time::sleep(AGAIN).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             }
             renewal.locked().is_asking = false;

@@ -13,17 +13,17 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create, statfs};
 use rustix::io::Errno;
 
 use super::rights::probe;
-use crate::shim::{COPIES, OWN};
+use crate::shim::{SELF_FD_DIR, SELF_EXE};
 
 /// ext2 to ext4, XFS, btrfs, ZFS, F2FS, tmpfs, ramfs and overlays, as statfs(2) names them.
-const LOCAL: [u32; 8] =
+const LOCAL_FILE_SYSTEMS: [u32; 8] =
     [0xef53, 0x5846_5342, 0x9123_683e, 0x2fc1_2fc1, 0xf2f5_2010, 0x0102_1994, 0x8584_58f6, 0x794c_7630];
 
 /// Changes the command line of shims to a copy in memory, if it names this program and that is on no local file system.
-pub fn keep_near(shim: &mut [OsString]) {
+pub fn use_memory_copy(shim: &mut [OsString]) {
     /// Open for as long as the process lives, whichever agents it runs.
     static COPY: OnceLock<Option<File>> = OnceLock::new();
-    if shim.first().is_none_or(|program| program != OWN) || is_local(Path::new(OWN)) {
+    if shim.first().is_none_or(|program| program != SELF_EXE) || is_local(Path::new(SELF_EXE)) {
         return;
     }
     let copy = COPY.get_or_init(|| match tried_copy(shim) {
@@ -48,7 +48,7 @@ pub fn keep_near(shim: &mut [OsString]) {
 /// Some file systems of FUSE don't answer the question. Without /proc there is no program to copy.
 fn is_local(program: &Path) -> bool {
     match statfs(program) {
-        Ok(system) => u32::try_from(system.f_type).is_ok_and(|kind| LOCAL.contains(&kind)),
+        Ok(system) => u32::try_from(system.f_type).is_ok_and(|kind| LOCAL_FILE_SYSTEMS.contains(&kind)),
         Err(errno) => errno == Errno::NOENT,
     }
 }
@@ -73,7 +73,7 @@ fn copy(program: &Path) -> io::Result<File> {
 
 /// Valid in a child of this process, too, until that has become the program.
 fn path_of(copy: &File) -> OsString {
-    format!("{COPIES}/{}", copy.as_raw_fd()).into()
+    format!("{SELF_FD_DIR}/{}", copy.as_raw_fd()).into()
 }
 
 #[cfg(test)]

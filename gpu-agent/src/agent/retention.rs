@@ -2,7 +2,7 @@
 //!
 //! Output stays until it reaches its age. It goes earlier only if the disk is short, and never within a day after its
 //! job's end. The output of a job's earlier attempts stays for as long as the job runs here, since it may hold a
-//! checkpoint. Nothing is removed by a clock that may have leapt: see [`Steady`].
+//! checkpoint. Nothing is removed by a clock that may have leapt: see [`ClockStability`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,13 +11,13 @@ use serde::{Deserialize, Serialize};
 /// The output of an ended job stays for at least this long, even on a short disk.
 pub const DAY_MS: u64 = 24 * 3_600 * 1_000;
 /// A wall clock that differs by more than this from the machine's own count of time has leapt.
-const LEAP_MS: u64 = 3_600 * 1_000;
+const MAX_CLOCK_JUMP_MS: u64 = 3_600 * 1_000;
 /// Longest time between two boots over which the wall clock is trusted.
-const AWAY_MS: u64 = 7 * DAY_MS;
+const MAX_DOWNTIME_MS: u64 = 7 * DAY_MS;
 
 /// An attempt whose end the leader has acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Old {
+pub struct EndedAttempt {
     pub job_id: u64,
     pub ended_ms: u64,
     /// Bytes on disk; `None` = not counted yet.
@@ -27,27 +27,27 @@ pub struct Old {
 /// Why the output of an attempt was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Why {
+pub enum RemovalReason {
     Age,
     Disk,
 }
 
 /// Attempts whose output has reached its age. `running`: jobs with a live attempt here.
-pub fn aged(old: &BTreeMap<u64, Old>, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
-    let over = |old: &Old| old.ended_ms.saturating_add(keep_ms) <= now && !running.contains(&old.job_id);
+pub fn expired(old: &BTreeMap<u64, EndedAttempt>, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
+    let over = |old: &EndedAttempt| old.ended_ms.saturating_add(keep_ms) <= now && !running.contains(&old.job_id);
     old.iter().filter(|(_, old)| over(old)).map(|(token, _)| *token).collect()
 }
 
 /// Attempts whose output may go because the disk is short, in order of removal: by the day of the attempt's end, and
 /// the largest of a day first. All attempts of a job are safe until a day after its last one ended here.
-pub fn spare(old: &BTreeMap<u64, Old>, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
+pub fn evictable(old: &BTreeMap<u64, EndedAttempt>, running: &BTreeSet<u64>, now: u64, keep_ms: u64) -> Vec<u64> {
     let mut ends: BTreeMap<u64, u64> = BTreeMap::new();
     for old in old.values() {
         let end = ends.entry(old.job_id).or_default();
         *end = old.ended_ms.max(*end);
     }
     let stays = keep_ms.min(DAY_MS);
-    let mut spare: Vec<(u64, &Old)> = old
+    let mut spare: Vec<(u64, &EndedAttempt)> = old
         .iter()
         .filter(|(_, old)| ends[&old.job_id].saturating_add(stays) <= now && !running.contains(&old.job_id))
         .map(|(token, old)| (*token, old))
@@ -60,24 +60,24 @@ pub fn spare(old: &BTreeMap<u64, Old>, running: &BTreeSet<u64>, now: u64, keep_m
 /// wrong time server, all output seems old at once. So nothing is removed until the clock has been steady for as long
 /// as output is safe.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Steady {
+pub struct ClockStability {
     pub boot: String,
     boot_ms: u64,
     wall_ms: u64,
     for_ms: u64,
 }
 
-impl Steady {
-    pub fn of(boot: &str) -> Self {
+impl ClockStability {
+    pub fn new(boot: &str) -> Self {
         Self { boot: boot.to_owned(), ..Self::default() }
     }
 
     /// Compares the clocks, and returns for how many ms they have agreed.
-    pub fn look(&mut self, boot: &str, boot_ms: u64, wall_ms: u64) -> u64 {
+    pub fn observe(&mut self, boot: &str, boot_ms: u64, wall_ms: u64) -> u64 {
         let went = wall_ms.checked_sub(self.wall_ms);
         let passed =
-            if self.boot == boot { boot_ms.checked_sub(self.boot_ms) } else { went.filter(|ms| *ms < AWAY_MS) };
-        let steady = went.zip(passed).filter(|(went, passed)| went.abs_diff(*passed) < LEAP_MS);
+            if self.boot == boot { boot_ms.checked_sub(self.boot_ms) } else { went.filter(|ms| *ms < MAX_DOWNTIME_MS) };
+        let steady = went.zip(passed).filter(|(went, passed)| went.abs_diff(*passed) < MAX_CLOCK_JUMP_MS);
         let for_ms = steady.map_or(0, |(_, passed)| self.for_ms.saturating_add(passed));
         *self = Self { boot: boot.to_owned(), boot_ms, wall_ms, for_ms };
         for_ms
@@ -88,17 +88,17 @@ impl Steady {
 mod tests {
     use super::*;
 
-    fn old(job_id: u64, day: u64, bytes: u64) -> Old {
-        Old { job_id, ended_ms: day * DAY_MS, bytes: Some(bytes) }
+    fn old(job_id: u64, day: u64, bytes: u64) -> EndedAttempt {
+        EndedAttempt { job_id, ended_ms: day * DAY_MS, bytes: Some(bytes) }
     }
 
     #[test]
     fn output_goes_when_its_age_is_over() {
         let all = BTreeMap::from([(1, old(1, 10, 5)), (2, old(2, 11, 5))]);
         let none = BTreeSet::new();
-        assert_eq!(aged(&all, &none, 40 * DAY_MS - 1, 30 * DAY_MS), Vec::<u64>::new());
-        assert_eq!(aged(&all, &none, 40 * DAY_MS, 30 * DAY_MS), vec![1]);
-        assert_eq!(aged(&all, &BTreeSet::from([1]), 50 * DAY_MS, 30 * DAY_MS), vec![2]);
+        assert_eq!(expired(&all, &none, 40 * DAY_MS - 1, 30 * DAY_MS), Vec::<u64>::new());
+        assert_eq!(expired(&all, &none, 40 * DAY_MS, 30 * DAY_MS), vec![1]);
+        assert_eq!(expired(&all, &BTreeSet::from([1]), 50 * DAY_MS, 30 * DAY_MS), vec![2]);
     }
 
     #[test]
@@ -113,22 +113,22 @@ mod tests {
             (6, old(6, 20, 1)),
         ]);
         let none = BTreeSet::new();
-        assert_eq!(spare(&all, &none, 21 * DAY_MS - 1, 30 * DAY_MS), vec![3, 2, 1]);
-        assert_eq!(spare(&all, &none, 21 * DAY_MS, 30 * DAY_MS), vec![5, 3, 2, 1, 4, 6]);
-        assert_eq!(spare(&all, &BTreeSet::from([3, 6]), 21 * DAY_MS, 30 * DAY_MS), vec![2, 1, 4]);
+        assert_eq!(evictable(&all, &none, 21 * DAY_MS - 1, 30 * DAY_MS), vec![3, 2, 1]);
+        assert_eq!(evictable(&all, &none, 21 * DAY_MS, 30 * DAY_MS), vec![5, 3, 2, 1, 4, 6]);
+        assert_eq!(evictable(&all, &BTreeSet::from([3, 6]), 21 * DAY_MS, 30 * DAY_MS), vec![2, 1, 4]);
     }
 
     #[test]
     fn a_clock_that_leapt_removes_nothing_for_a_day() {
-        let mut steady = Steady::default();
+        let mut steady = ClockStability::default();
         let began = 20_000 * DAY_MS;
-        assert_eq!(steady.look("a", 1_000, began), 0);
-        assert_eq!(steady.look("a", 1_000 + DAY_MS, began + DAY_MS), DAY_MS);
+        assert_eq!(steady.observe("a", 1_000, began), 0);
+        assert_eq!(steady.observe("a", 1_000 + DAY_MS, began + DAY_MS), DAY_MS);
         // The agent was away for a day, and the machine was rebooted.
-        assert_eq!(steady.look("b", 5, began + 2 * DAY_MS), 2 * DAY_MS);
+        assert_eq!(steady.observe("b", 5, began + 2 * DAY_MS), 2 * DAY_MS);
         // The clock leaps a year ahead and back.
-        assert_eq!(steady.look("b", 10, began + 365 * DAY_MS), 0);
-        assert_eq!(steady.look("b", 20, began + 2 * DAY_MS), 0);
-        assert_eq!(steady.look("c", 20, began + 365 * DAY_MS), 0);
+        assert_eq!(steady.observe("b", 10, began + 365 * DAY_MS), 0);
+        assert_eq!(steady.observe("b", 20, began + 2 * DAY_MS), 0);
+        assert_eq!(steady.observe("c", 20, began + 365 * DAY_MS), 0);
     }
 }

@@ -11,15 +11,15 @@ use rustix::io::Errno;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 
 use super::accounts::{Accounts, look_up};
-use super::{Error, Hold, Options};
+use super::{Error, ContainmentChoice, Options};
 use crate::kernel_text;
-use crate::shim::PROBE;
+use crate::shim::PROBE_FLAG;
 use crate::shim::contain::may_kill_in;
-use crate::shim::record::{Containment, Pid, User, replace};
+use crate::shim::record::{Containment, Pid, User, write_atomically};
 
 /// Why no job may start on this machine until its agent is started with other options.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NoJobs {
+pub struct JobsDisabled {
     /// The word for it in the machine's state.
     pub word: &'static str,
     pub why: String,
@@ -37,12 +37,12 @@ fn check_kernel() -> Result<(), Error> {
 }
 
 /// The accounts that jobs run as, and why no job may start (`None` = jobs may start). `node`: this machine's name.
-pub fn of_jobs(options: &Options, node: &str) -> Result<(Accounts, Option<NoJobs>), Error> {
+pub fn job_accounts(options: &Options, node: &str) -> Result<(Accounts, Option<JobsDisabled>), Error> {
     check_kernel()?;
     let root = geteuid().is_root();
     if options.ca.is_some() && options.run_as.is_none() {
         let no_jobs = if root { unable_to_kill() } else { None };
-        return Ok((Accounts::of_submitters(node, options.allow_root_jobs), no_jobs));
+        return Ok((Accounts::per_submitter(node, options.allow_root_jobs), no_jobs));
     }
     let user = match &options.run_as {
         None => None,
@@ -60,7 +60,7 @@ pub fn of_jobs(options: &Options, node: &str) -> Result<(Accounts, Option<NoJobs
     let no_jobs = if uid == 0 && !options.allow_root_jobs {
         let why =
             "jobs would run as root on this machine: start its agent with --run-as USER, or with --allow-root-jobs";
-        Some(NoJobs { word: "ROOT_JOBS", why: why.to_owned() })
+        Some(JobsDisabled { word: "ROOT_JOBS", why: why.to_owned() })
     } else if uid != geteuid().as_raw() {
         unable_to_kill()
     } else {
@@ -69,11 +69,11 @@ pub fn of_jobs(options: &Options, node: &str) -> Result<(Accounts, Option<NoJobs
     Ok((Accounts::shared(user), no_jobs))
 }
 
-fn unable_to_kill() -> Option<NoJobs> {
+fn unable_to_kill() -> Option<JobsDisabled> {
     let why = "its agent could start jobs of another user and not end them: add CAP_KILL to its capabilities (of a systemd unit: \
                CapabilityBoundingSet) and start it again";
     let may_kill = kernel_text::read("/proc/self/status").is_ok_and(|status| may_kill(&status));
-    (!may_kill).then(|| NoJobs { word: "CAP_KILL", why: why.to_owned() })
+    (!may_kill).then(|| JobsDisabled { word: "CAP_KILL", why: why.to_owned() })
 }
 
 /// Whether a process with this `/proc/PID/status` may signal processes of other users.
@@ -92,7 +92,7 @@ fn find_or_kept(name: &str, kept: &Path) -> Result<User, Error> {
         Ok(user) => {
             if let Ok(text) = serde_json::to_vec(&user)
                 && std::fs::read(kept).ok().as_ref() != Some(&text)
-                && let Err(error) = replace(kept, &text, false)
+                && let Err(error) = write_atomically(kept, &text, false)
             {
                 tracing::debug!(%error, path = %kept.display(), "the account of the jobs was not noted");
             }
@@ -138,7 +138,7 @@ pub fn containment(options: &Options, base: Option<&Path>, name: &str) -> Result
     null_device(Path::new(NULL)).map_err(Error::Rights)?;
     let namespace = || {
         let user_namespace = !geteuid().is_root();
-        let works = probe(&options.shim, kind_of(user_namespace), None);
+        let works = probe(&options.shim, probe_argument(user_namespace), None);
         if let Err(why) = &works {
             tracing::debug!(why, "no PID namespaces");
         }
@@ -151,13 +151,13 @@ pub fn containment(options: &Options, base: Option<&Path>, name: &str) -> Result
         ))
     };
     match options.hold {
-        Some(Hold::PidNamespace) => {
+        Some(ContainmentChoice::PidNamespace) => {
             namespace().ok_or_else(|| missing("--containment pidns: this agent may not make PID namespaces"))
         }
-        Some(Hold::Cgroup) => {
+        Some(ContainmentChoice::Cgroup) => {
             group().ok_or_else(|| missing("--containment cgroup: this agent may not make control groups (v2)"))
         }
-        Some(Hold::Weak) => Ok(Containment::Weak),
+        Some(ContainmentChoice::Weak) => Ok(Containment::Weak),
         None => Ok(namespace().or_else(group).unwrap_or(Containment::Weak)),
     }
 }
@@ -174,7 +174,7 @@ fn null_device(path: &Path) -> Result<(), String> {
 }
 
 /// The shim's probe argument for this kind of namespace.
-pub fn kind_of(user_namespace: bool) -> &'static str {
+pub fn probe_argument(user_namespace: bool) -> &'static str {
     if user_namespace { "userns" } else { "pidns" }
 }
 
@@ -185,7 +185,7 @@ pub fn probe(shim: &[OsString], kind: &str, holder: Option<Pid>) -> Result<(), S
         return Err("/proc is not mounted: as root, mount -t proc proc /proc".to_owned());
     }
     let mut command = Command::new(&shim[0]);
-    command.args(&shim[1..]).args([PROBE, kind]).stdin(Stdio::null()).stdout(Stdio::null());
+    command.args(&shim[1..]).args([PROBE_FLAG, kind]).stdin(Stdio::null()).stdout(Stdio::null());
     command.args(holder.map(|holder| holder.number.to_string()));
     let output = command.output().map_err(|error| format!("starting the shim: {error}"))?;
     if output.status.success() {

@@ -17,58 +17,58 @@ use proto::v1;
 use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
-use super::access::Access;
+use super::access::DirAccess;
 use super::accounts::Accounts;
-use super::caretaker::Disk;
+use super::caretaker::DiskStatus;
 use super::checkpoint_relay::CheckpointRelay;
-use super::conditions::Conditions;
+use super::conditions::GpuMonitor;
 use super::containers::Containers;
 use super::core::{Action, Core, Event};
-use super::driver::Driver;
-use super::files::{Files, Lane};
-use super::forker::Forker;
+use super::driver::DriverMonitor;
+use super::files::{IoWatchdog, IoRuntime};
+use super::forker::Zygote;
 use super::health_reports::HealthReports;
 use super::history::History;
-use super::home::Home;
+use super::home::AdvertisedAddress;
 use super::identity::{Identity, Joined};
-use super::launcher::Order;
-use super::meeting::Unreached;
-use super::meter::Meter;
-use super::namespaces::Namespaces;
-use super::needs::Needs;
-use super::neighbours::Neighbours;
-use super::part::Rank;
+use super::launcher::LauncherRequest;
+use super::meeting::UnreachablePeer;
+use super::meter::UsageMeter;
+use super::namespaces::NamespaceMonitor;
+use super::needs::Preflight;
+use super::neighbours::OtherAgents;
+use super::part::RankState;
 use super::ports::Ports;
 use super::readers::ClusterTime;
-use super::remarks::{self, Clock};
-use super::renewal::Renewal;
-use super::session::{Session, Told, Troubles, for_report, with_advice};
+use super::remarks::{self, ClockSkew};
+use super::renewal::CertRenewal;
+use super::session::{Session, SessionEvent, LogThrottle, for_report, with_advice};
 use super::shims::Shims;
-use super::turnover::Turnover;
-use super::undying::Undying;
-use super::{Error, Left, Options, ages, rights};
+use super::turnover::PrologEpilog;
+use super::undying::UnkillableMonitor;
+use super::{Error, ExitReason, Options, ages, rights};
 use crate::clock::{self, boot_ms};
 use crate::discovery::GpuBackend;
 use crate::shim::record::Outcome;
-use turns::HeldUp;
+use turns::DelayedLaunch;
 
 /// How long an exiting agent waits for its fence file.
-const FINISH: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Messages of sessions that wait for the loop.
-const SESSION_MESSAGES: usize = 64;
+const MAX_SESSION_MESSAGES: usize = 64;
 
 /// Runs an agent until `stop` resolves or another agent takes its place. Jobs outlive it. `stop` is first polled when the
 /// agent has started. Must be called within a multi-threaded tokio runtime.
 ///
 /// The futures are boxed so that the agent is compiled here, and not again for each caller.
-pub fn run<'a>(options: Options, stop: impl Future<Output = ()> + Send + 'a) -> BoxFuture<'a, Result<Left, Error>> {
-    fn boxed(options: Options, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<Left, Error>> {
+pub fn run<'a>(options: Options, stop: impl Future<Output = ()> + Send + 'a) -> BoxFuture<'a, Result<ExitReason, Error>> {
+    fn boxed(options: Options, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, Result<ExitReason, Error>> {
         Box::pin(event_loop(options, stop))
     }
     boxed(options, Box::pin(stop))
 }
 
-async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Left, Error> {
+async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<ExitReason, Error> {
     let mut agent = Agent::start(options).await?;
     loop {
         let now = boot_ms();
@@ -76,7 +76,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Lef
         let event = tokio::select! {
             () = &mut stop => {
                 agent.finish().await;
-                return Ok(Left::Stopped);
+                return Ok(ExitReason::Stopped);
             }
             Some(event) = agent.inbox.events.recv() => Some(event),
             Some((number, told)) = agent.inbox.sessions.recv() => agent.heard(number, told),
@@ -88,7 +88,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Lef
                 agent.health_reported(reply);
                 None
             }
-            Some(error) = agent.inbox.refusals.recv() => match agent.give_way(error)? {
+            Some(error) = agent.inbox.refusals.recv() => match agent.handle_rejection(error)? {
                 Some(left) => {
                     agent.finish().await;
                     return Ok(left);
@@ -99,7 +99,7 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Lef
             Some(error) = agent.inbox.failures.recv() => return Err(error),
             () = agent.renewal.done.notified() => {
                 agent.finish().await;
-                return Ok(Left::Readmitted);
+                return Ok(ExitReason::Readmitted);
             }
             () = tokio::time::sleep(wait) => Some(Event::Tick),
         };
@@ -107,13 +107,13 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Lef
         if events.is_empty() {
             continue;
         }
-        let news_of: Vec<u64> = events.iter().filter_map(Event::of_ranks).collect();
+        let news_of: Vec<u64> = events.iter().filter_map(Event::rank_event_token).collect();
         if !news_of.is_empty() {
             // An error of its GPU may be why it ended, and then excuses it.
             agent.take_health();
         }
         let actions = agent.core.steps(events, boot_ms());
-        news_of.into_iter().for_each(|token| agent.follow(token));
+        news_of.into_iter().for_each(|token| agent.start_epilog(token));
         for action in actions {
             if let Some(left) = agent.act(action)? {
                 agent.finish().await;
@@ -129,29 +129,29 @@ async fn event_loop(options: Options, mut stop: BoxFuture<'_, ()>) -> Result<Lef
 struct Senders {
     events: mpsc::UnboundedSender<Event>,
     /// By the number of the session.
-    sessions: mpsc::Sender<(u64, Told)>,
+    sessions: mpsc::Sender<(u64, SessionEvent)>,
     refusals: mpsc::Sender<Error>,
     /// Errors of the launcher for which the agent must exit.
     failures: mpsc::UnboundedSender<Error>,
     /// The answer to a report of health; `None` = none came.
     health: mpsc::UnboundedSender<Option<v1::ReportHealthReply>>,
     /// Attempts that wait no longer for their machine.
-    held_up: mpsc::UnboundedSender<HeldUp>,
+    held_up: mpsc::UnboundedSender<DelayedLaunch>,
 }
 
 /// The loop's ends of the same channels.
 struct Inbox {
     events: mpsc::UnboundedReceiver<Event>,
-    sessions: mpsc::Receiver<(u64, Told)>,
+    sessions: mpsc::Receiver<(u64, SessionEvent)>,
     refusals: mpsc::Receiver<Error>,
     failures: mpsc::UnboundedReceiver<Error>,
     health: mpsc::UnboundedReceiver<Option<v1::ReportHealthReply>>,
-    held_up: mpsc::UnboundedReceiver<HeldUp>,
+    held_up: mpsc::UnboundedReceiver<DelayedLaunch>,
 }
 
 fn channels() -> (Senders, Inbox) {
     let (events, all_events) = mpsc::unbounded_channel();
-    let (sessions, all_sessions) = mpsc::channel(SESSION_MESSAGES);
+    let (sessions, all_sessions) = mpsc::channel(MAX_SESSION_MESSAGES);
     let (refusals, all_refusals) = mpsc::channel(1);
     let (failures, all_failures) = mpsc::unbounded_channel();
     let (health, all_health) = mpsc::unbounded_channel();
@@ -183,10 +183,10 @@ struct Agent {
     checkpoints: CheckpointRelay,
     history: History,
     ports: Arc<Mutex<Ports>>,
-    orders: blocking::Sender<Order>,
+    orders: blocking::Sender<LauncherRequest>,
     senders: Senders,
     inbox: Inbox,
-    troubles: Troubles,
+    troubles: LogThrottle,
     session: Option<Session>,
     /// How many sessions were opened: the number of the newest.
     sessions: u64,
@@ -196,33 +196,33 @@ struct Agent {
     /// GPU UUIDs in CUDA's order.
     in_order: Arc<Mutex<Vec<String>>>,
     gpu_signal: Arc<Notify>,
-    disk: Disk,
-    files: Files,
-    neighbours: Neighbours,
-    driver: Driver,
-    conditions: Conditions,
-    meter: Meter,
-    turnover: Turnover,
+    disk: DiskStatus,
+    files: IoWatchdog,
+    neighbours: OtherAgents,
+    driver: DriverMonitor,
+    conditions: GpuMonitor,
+    meter: UsageMeter,
+    turnover: PrologEpilog,
     /// Runs the tasks that may wait for a file.
-    lane: Lane,
+    lane: IoRuntime,
     health: HealthReports,
     /// The faults that the directory has for the next agent.
     unheard_kept: Vec<v1::GpuHealthFact>,
     looks: Vec<JoinHandle<()>>,
-    home: Home,
-    namespaces: Namespaces,
-    undying: Undying,
-    clock: Clock,
+    home: AdvertisedAddress,
+    namespaces: NamespaceMonitor,
+    undying: UnkillableMonitor,
+    clock: ClockSkew,
     time: ClusterTime,
-    renewal: Renewal,
+    renewal: CertRenewal,
     accounts: Accounts,
-    needs: Needs,
-    forker: Forker,
-    access: Access,
-    unreached: Unreached,
+    needs: Preflight,
+    forker: Zygote,
+    access: DirAccess,
+    unreached: UnreachablePeer,
     containers: Containers,
     /// Why no job may start here, as found at the agent's start.
-    no_jobs: Option<rights::NoJobs>,
+    no_jobs: Option<rights::JobsDisabled>,
 }
 
 impl Agent {
@@ -230,7 +230,7 @@ impl Agent {
     fn gather(&mut self, mut next: Option<Event>) -> Result<Vec<Event>, Error> {
         let mut events = Vec::new();
         while let Some(event) = next {
-            next = event.of_ranks().and_then(|_| self.inbox.events.try_recv().ok());
+            next = event.rank_event_token().and_then(|_| self.inbox.events.try_recv().ok());
             if self.note(&event)? {
                 events.push(event);
             }
@@ -252,7 +252,7 @@ impl Agent {
                     // This is rare. It must be on disk, since a restarted agent must know which generation of its
                     // cluster it followed.
                     self.joined = joined.clone();
-                    let _ = self.orders.send(Order::Join(joined, reply.clone()));
+                    let _ = self.orders.send(LauncherRequest::Join(joined, reply.clone()));
                     return Ok(false);
                 }
                 self.cluster.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone_from(&reply.cluster_id);
@@ -268,12 +268,12 @@ impl Agent {
             }
             Event::Launched { token, ranks, .. } => {
                 tracing::debug!(token, ?ranks, "launched");
-                if ranks.iter().any(|rank| matches!(rank, Rank::Ended(Outcome::LaunchFailed { node_fault: true, .. })))
+                if ranks.iter().any(|rank| matches!(rank, RankState::Ended(Outcome::LaunchFailed { node_fault: true, .. })))
                 {
-                    self.namespaces.doubt();
+                    self.namespaces.request_recheck();
                     let forker = self.forker.clone();
                     self.lane.handle.spawn_blocking(move || forker.renew());
-                    self.containers.doubt(*token);
+                    self.containers.request_recheck(*token);
                 }
             }
             Event::Equipped(program) => self.label(*program),
@@ -283,47 +283,47 @@ impl Agent {
     }
 
     /// Turns a session's message into an event; messages of older sessions are ignored.
-    fn heard(&mut self, number: u64, told: Told) -> Option<Event> {
+    fn heard(&mut self, number: u64, told: SessionEvent) -> Option<Event> {
         let session = self.session.as_mut().filter(|session| session.number == number)?;
         Some(match told {
-            Told::Opened(outbox, leader) => {
+            SessionEvent::Opened(outbox, leader) => {
                 let hidden = leader.as_ref().and_then(|leader| remarks::unreachable(&self.options, leader));
-                if let Some(why) = hidden.filter(|why| self.troubles.is_news(why)) {
+                if let Some(why) = hidden.filter(|why| self.troubles.should_log(why)) {
                     tracing::warn!("this machine can't be reached: {why}");
                 }
                 (session.outbox, session.leader) = (Some(outbox), leader);
-                self.health.hasten();
+                self.health.resend_now();
                 Event::Connected
             }
-            Told::Message(message) => {
+            SessionEvent::Message(message) => {
                 if let Some(v1::leader_message::What::Ack(ack)) = &message.what {
                     self.clock.compare(clock::wall_ms(), ack.wall_unix_ms);
-                    self.time.hear(ack.wall_unix_ms);
+                    self.time.update(ack.wall_unix_ms);
                     if let Ok(members) = ack.members.parse() {
                         self.client.learn(members);
                     }
                     self.client.shut_out(&ack.removed_replicas);
-                    self.renewal.hear(ack, &self.client, &self.lane.handle);
+                    self.renewal.handle_request(ack, &self.client, &self.lane.handle);
                 }
                 Event::FromLeader(message)
             }
-            Told::Closed => {
+            SessionEvent::Closed => {
                 session.outbox = None;
                 Event::Disconnected
             }
-            Told::Removed(error) => {
+            SessionEvent::Removed(error) => {
                 let _ = self.senders.refusals.try_send(Error::Refused(error));
                 return None;
             }
         })
     }
 
-    fn act(&mut self, action: Action) -> Result<Option<Left>, Error> {
+    fn act(&mut self, action: Action) -> Result<Option<ExitReason>, Error> {
         match action {
             Action::Register(listing) => self.register(listing),
             Action::Doubt => {
                 if let Some(leader) = self.session.as_ref().and_then(|session| session.leader.as_ref()) {
-                    if self.troubles.is_news(leader) {
+                    if self.troubles.should_log(leader) {
                         tracing::warn!(leader, "the leader does not acknowledge heartbeats; asking the other replicas");
                     }
                     self.client.found_silent(leader);
@@ -359,9 +359,9 @@ impl Agent {
                 }
                 self.turnover.forget(&tokens);
                 self.containers.forget(&tokens);
-                let _ = self.orders.send(Order::Forget(tokens));
+                let _ = self.orders.send(LauncherRequest::Forget(tokens));
             }
-            Action::Leave(why) => return Ok(Some(Left::Superseded(why))),
+            Action::Leave(why) => return Ok(Some(ExitReason::Superseded(why))),
         }
         Ok(None)
     }
@@ -390,7 +390,7 @@ impl Agent {
             let event = match ages::report(&client, &checkpoints, request).await {
                 Ok(reply) => Event::Reported(reply.refusals),
                 Err(error) => {
-                    if troubles.is_news(&format!("report: {error}")) {
+                    if troubles.should_log(&format!("report: {error}")) {
                         tracing::warn!(error = with_advice(&error), "a report was not answered");
                     }
                     Event::ReportFailed { stale_epoch: error.reason() == proto::reason::EPOCH_STALE.name }
@@ -406,7 +406,7 @@ impl Agent {
             let event = match client.fetch_bodies(v1::FetchBodiesRequest { job_ids }).await {
                 Ok(reply) => Event::Bodies(reply.bodies),
                 Err(error) => {
-                    if troubles.is_news(&format!("bodies: {error}")) {
+                    if troubles.should_log(&format!("bodies: {error}")) {
                         tracing::warn!(error = with_advice(&error), "bodies of jobs were not fetched");
                     }
                     Event::BodiesFailed
@@ -420,8 +420,8 @@ impl Agent {
         self.looks.iter().for_each(JoinHandle::abort);
         self.session = None;
         let (done, finished) = blocking::channel();
-        if self.orders.send(Order::Finish(done)).is_ok() {
-            let _ = tokio::task::spawn_blocking(move || finished.recv_timeout(FINISH)).await;
+        if self.orders.send(LauncherRequest::Finish(done)).is_ok() {
+            let _ = tokio::task::spawn_blocking(move || finished.recv_timeout(SHUTDOWN_TIMEOUT)).await;
         }
     }
 }
@@ -430,6 +430,6 @@ impl Drop for Agent {
     /// The launcher and the caretaker each hold a sender to the other, so neither ends until one is told to.
     fn drop(&mut self) {
         let (done, _) = blocking::channel();
-        let _ = self.orders.send(Order::Finish(done));
+        let _ = self.orders.send(LauncherRequest::Finish(done));
     }
 }

@@ -16,8 +16,8 @@ const PROCS: &str = "cgroup.procs";
 /// Below the scope: the group of the process that holds it open.
 const KEEPER: &str = "keeper";
 /// How long systemd may take to make the scope.
-const PATIENCE: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(5);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// systemd leaves the groups below the scope to the agent, and the jobs in it alone: at a shutdown they end with their shims.
 const PROPERTIES: [&str; 3] = ["Delegate=yes", "KillMode=process", "TasksMax=infinity"];
 
@@ -83,10 +83,10 @@ fn open(scope: &Path, name: &str, slice: &str) -> Option<()> {
 fn enters(keeper: &mut Child, scope: &Path) -> bool {
     let began = Instant::now();
     while !processes(scope).contains(&keeper.id()) {
-        if began.elapsed() > PATIENCE || !matches!(keeper.try_wait(), Ok(None)) {
+        if began.elapsed() > CREATE_TIMEOUT || !matches!(keeper.try_wait(), Ok(None)) {
             return false;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
     true
 }
@@ -94,7 +94,7 @@ fn enters(keeper: &mut Child, scope: &Path) -> bool {
 /// Moves the process down, since the scope itself must be empty.
 fn keep(scope: &Path, keeper: &Child) -> bool {
     let group = scope.join(KEEPER);
-    groups::make(&group).is_ok() && fs::write(group.join(PROCS), keeper.id().to_string()).is_ok()
+    groups::create(&group).is_ok() && fs::write(group.join(PROCS), keeper.id().to_string()).is_ok()
 }
 
 fn processes(group: &Path) -> Vec<u32> {

@@ -13,12 +13,12 @@ use crate::shim::cpu_time;
 
 /// The variable that systemd sets for the processes of a unit.
 const INVOCATION: &str = "INVOCATION_ID";
-const PATIENCE: Duration = Duration::from_secs(5);
+const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Fewer processes and threads than this are soon used up by the loaders of a machine's jobs.
-const FEW_TASKS: u64 = 16_384;
+const MIN_TASKS: u64 = 16_384;
 /// Where processes share memory. Containers have 64 MiB there, unless told otherwise.
-const SHARED: &str = "/dev/shm";
-const LITTLE_SHARED: u64 = 1 << 30;
+const SHM_DIR: &str = "/dev/shm";
+const MIN_SHM_BYTES: u64 = 1 << 30;
 const RDMA: &str = "/sys/class/infiniband";
 
 /// A setting of a service that can harm the machine's jobs.
@@ -57,7 +57,7 @@ static SETTINGS: [Setting; 6] = [
     },
     Setting {
         name: "TasksMax",
-        is_bad: |value| value.parse::<u64>().is_ok_and(|tasks| tasks < FEW_TASKS),
+        is_bad: |value| value.parse::<u64>().is_ok_and(|tasks| tasks < MIN_TASKS),
         harm: "lets all jobs of this machine together have only a few thousand processes and threads",
         right: "infinity",
     },
@@ -71,7 +71,7 @@ static SETTINGS: [Setting; 6] = [
 
 /// Warns of limits and settings that harm the machine's jobs. `cpu_seconds`: the CPU time that each of their processes may
 /// use, where it is limited.
-pub async fn look(cpu_seconds: Option<u64>) {
+pub async fn warn_about_settings(cpu_seconds: Option<u64>) {
     if let Some(seconds) = cpu_seconds {
         tracing::warn!(
             "the system kills this agent, and each process of its jobs, after {seconds} s of CPU time: {}",
@@ -85,10 +85,10 @@ pub async fn look(cpu_seconds: Option<u64>) {
             bytes >> 10
         );
     }
-    let shared = statvfs(SHARED).map(|found| found.f_blocks.saturating_mul(found.f_frsize));
-    if let Some(bytes) = shared.ok().filter(|bytes| *bytes < LITTLE_SHARED) {
+    let shared = statvfs(SHM_DIR).map(|found| found.f_blocks.saturating_mul(found.f_frsize));
+    if let Some(bytes) = shared.ok().filter(|bytes| *bytes < MIN_SHM_BYTES) {
         tracing::warn!(
-            "jobs have only {} MiB of shared memory in {SHARED}, and the workers of a PyTorch DataLoader may need more: start this \
+            "jobs have only {} MiB of shared memory in {SHM_DIR}, and the workers of a PyTorch DataLoader may need more: start this \
              agent's container with --ipc=host, or with a larger --shm-size",
             bytes >> 20
         );
@@ -101,7 +101,7 @@ pub async fn look(cpu_seconds: Option<u64>) {
     let mut show = tokio::process::Command::new("systemctl");
     let names = SETTINGS.each_ref().map(|setting| setting.name).join(",");
     show.args(["show", "--property", &names, unit]).kill_on_drop(true);
-    if let Ok(Ok(shown)) = tokio::time::timeout(PATIENCE, show.output()).await {
+    if let Ok(Ok(shown)) = tokio::time::timeout(SYSTEMCTL_TIMEOUT, show.output()).await {
         for Setting { name, harm, right, .. } in bad(&String::from_utf8_lossy(&shown.stdout)) {
             tracing::warn!(
                 unit,

@@ -14,39 +14,39 @@ use tokio_stream::wrappers::ReceiverStream;
 use trust::PLAINTEXT;
 
 /// Messages buffered for the network. A heartbeat that finds the buffer full is not sent, and so not acknowledged.
-const OUTBOX: usize = 16;
+const MAX_OUTBOX_MESSAGES: usize = 16;
 /// Wait after the end of a session, or after a failed attempt to open one.
-const RECONNECT: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 /// Time limits for one attempt at one replica, and for a call with all its attempts.
-pub const PATIENCE: Patience = Patience { call: Duration::from_secs(15), attempt: Duration::from_secs(2) };
+pub const RPC_TIMEOUTS: Patience = Patience { call: Duration::from_secs(15), attempt: Duration::from_secs(2) };
 /// The longest attempt of a call that waits for a commit, as a multiple of the usual one. A leader under load answers late, and
 /// each repetition adds to its load: with a fixed limit a large fleet would never let it recover.
-const MOST_PATIENT: u32 = 4;
+const MAX_TIMEOUT_FACTOR: u32 = 4;
 
 /// How often the log repeats a problem that lasts.
-const AGAIN: Duration = Duration::from_secs(60);
+const LOG_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The client for a report.
 pub fn for_report(client: &Client) -> Client {
-    client.with_patience(Patience { call: 2 * PATIENCE.call, ..PATIENCE }).doubling_to(MOST_PATIENT * PATIENCE.attempt)
+    client.with_patience(Patience { call: 2 * RPC_TIMEOUTS.call, ..RPC_TIMEOUTS }).doubling_to(MAX_TIMEOUT_FACTOR * RPC_TIMEOUTS.attempt)
 }
 
 /// The client for a registration after so many in a row were overtaken. One that is answered too late overtakes its own repetition;
 /// a single one is also overtaken after each restart of the agent.
 pub fn for_registration(client: &Client, overtaken: u32) -> Client {
-    let times = 2u32.saturating_pow(overtaken.saturating_sub(1)).min(MOST_PATIENT);
-    client.with_patience(Patience { call: times * PATIENCE.call, attempt: times * PATIENCE.attempt })
+    let times = 2u32.saturating_pow(overtaken.saturating_sub(1)).min(MAX_TIMEOUT_FACTOR);
+    client.with_patience(Patience { call: times * RPC_TIMEOUTS.call, attempt: times * RPC_TIMEOUTS.attempt })
 }
 
 /// Problems that were logged lately: failing calls are repeated several times a second. Clones share the list.
 #[derive(Clone, Default)]
-pub struct Troubles(Arc<Mutex<BTreeMap<String, Instant>>>);
+pub struct LogThrottle(Arc<Mutex<BTreeMap<String, Instant>>>);
 
-impl Troubles {
+impl LogThrottle {
     /// Whether to log this problem now. Texts that differ only in digits (times, ports, counts) are the same problem.
-    pub fn is_news(&self, what: &str) -> bool {
+    pub fn should_log(&self, what: &str) -> bool {
         let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|_, at| at.elapsed() < AGAIN);
+        told.retain(|_, at| at.elapsed() < LOG_REPEAT_INTERVAL);
         // This does not end by itself, so one line has to do, whichever calls fail.
         let is_open = what.contains(PLAINTEXT);
         let is_part = |letter: &char| !letter.is_ascii_digit();
@@ -60,7 +60,7 @@ impl Troubles {
 }
 
 /// A session's messages to the agent. They carry the session's `number`, since those of an older session are ignored.
-pub enum Told {
+pub enum SessionEvent {
     /// The sender for the session's messages, and the leader's address.
     Opened(mpsc::Sender<v1::AgentMessage>, Option<String>),
     Message(v1::LeaderMessage),
@@ -91,18 +91,18 @@ impl Session {
         client: &Client,
         hello: v1::AgentMessage,
         number: u64,
-        told: mpsc::Sender<(u64, Told)>,
-        troubles: Troubles,
+        told: mpsc::Sender<(u64, SessionEvent)>,
+        troubles: LogThrottle,
     ) -> Self {
-        let client = client.with_patience(PATIENCE);
+        let client = client.with_patience(RPC_TIMEOUTS);
         let task = tokio::spawn(async move {
             if let Err(error) = hold(&client, hello, number, &told).await
-                && troubles.is_news(&error)
+                && troubles.should_log(&error)
             {
                 tracing::info!(%error, "the session with the leader ended");
             }
-            tokio::time::sleep(RECONNECT).await;
-            let _ = told.send((number, Told::Closed)).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
+            let _ = told.send((number, SessionEvent::Closed)).await;
         });
         Self { number, task, outbox: None, leader: None }
     }
@@ -112,12 +112,12 @@ async fn hold(
     client: &Client,
     hello: v1::AgentMessage,
     number: u64,
-    told: &mpsc::Sender<(u64, Told)>,
+    told: &mpsc::Sender<(u64, SessionEvent)>,
 ) -> Result<(), String> {
     let slot: Arc<Mutex<Option<mpsc::Sender<v1::AgentMessage>>>> = Arc::default();
     let opened = client.leader_call(|transport| {
         // Each attempt has a stream of its own; the last one becomes the session's.
-        let (outbox, queue) = mpsc::channel(OUTBOX);
+        let (outbox, queue) = mpsc::channel(MAX_OUTBOX_MESSAGES);
         let _ = outbox.try_send(hello.clone());
         *slot.lock().unwrap_or_else(|poisoned| poisoned.into_inner()) = Some(outbox);
         async move {
@@ -131,21 +131,21 @@ async fn hold(
         Err(error) => {
             let text = with_advice(&error);
             if is_removed(&error) {
-                let _ = told.send((number, Told::Removed(error))).await;
+                let _ = told.send((number, SessionEvent::Removed(error))).await;
             }
             return Err(text);
         }
     };
     let outbox = slot.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
     let Some(outbox) = outbox else { return Ok(()) };
-    let _ = told.send((number, Told::Opened(outbox, client.leader()))).await;
+    let _ = told.send((number, SessionEvent::Opened(outbox, client.leader()))).await;
     let mut mirror = Mirror::default();
     loop {
         match stream.message().await {
             Ok(Some(v1::LeaderMessage { what })) => {
                 let what =
                     what.map(|what| mirror.whole(what).ok_or("changes of its leases were missed")).transpose()?;
-                let _ = told.send((number, Told::Message(v1::LeaderMessage { what }))).await;
+                let _ = told.send((number, SessionEvent::Message(v1::LeaderMessage { what }))).await;
             }
             Ok(None) => return Err("the leader closed it".into()),
             Err(status) => return Err(status.message().to_owned()),
@@ -185,7 +185,7 @@ pub fn with_advice(error: &proto::Error) -> String {
 pub async fn another_cluster(servers: &[String], known: &str) -> Option<String> {
     let mut other = None;
     for server in servers.iter().filter(|_| !known.is_empty()) {
-        let patience = Patience { call: PATIENCE.attempt, attempt: PATIENCE.attempt };
+        let patience = Patience { call: RPC_TIMEOUTS.attempt, attempt: RPC_TIMEOUTS.attempt };
         let client = Client::new(vec![server.clone()], proto::Identity::default()).with_patience(patience);
         match client.status(v1::StatusRequest {}).await {
             Ok(status) if status.cluster_id == known => return None,
@@ -227,10 +227,10 @@ mod tests {
 
     #[test]
     fn the_log_tells_of_a_lasting_trouble_once() {
-        let troubles = Troubles::default();
-        assert!(troubles.is_news("no answer within 200 ms"));
-        assert!(!troubles.clone().is_news("no answer within 1900 ms"));
-        assert!(troubles.is_news("the join token is not this cluster's"));
-        assert!(troubles.is_news(&format!("register: {PLAINTEXT}")) && !troubles.is_news(PLAINTEXT));
+        let troubles = LogThrottle::default();
+        assert!(troubles.should_log("no answer within 200 ms"));
+        assert!(!troubles.clone().should_log("no answer within 1900 ms"));
+        assert!(troubles.should_log("the join token is not this cluster's"));
+        assert!(troubles.should_log(&format!("register: {PLAINTEXT}")) && !troubles.should_log(PLAINTEXT));
     }
 }

@@ -10,7 +10,7 @@ pub const CLUSTER: &str = "ares";
 type Group<'a> = (&'a str, Vec<(&'a str, u64)>);
 
 /// The names of machines as Slurm writes them: `n[01-04,07],gpu1`. Their order stays.
-pub fn ranged<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub fn hostlist<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let mut groups: Vec<Group> = Vec::new();
     for name in names {
         let prefix = name.trim_end_matches(|c: char| c.is_ascii_digit());
@@ -44,7 +44,7 @@ fn padded(number: u64, width: usize) -> String {
 }
 
 /// `2(x3),1`: a number for each machine.
-pub fn repeated(counts: &[u32]) -> String {
+pub fn compress_counts(counts: &[u32]) -> String {
     let one = |same: &[u32]| match same.len() {
         1 => same[0].to_string(),
         times => format!("{}(x{times})", same[0]),
@@ -66,10 +66,10 @@ pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local
     let are_tasks = !once && !body.no_rank_variables;
     let nodes = lease.nodes.max(1);
     let names = lease.peers.iter().map(|peer| peer.node.as_str());
-    let node_list = if lease.peers.is_empty() { name.to_owned() } else { ranged(names) };
+    let node_list = if lease.peers.is_empty() { name.to_owned() } else { hostlist(names) };
     let own_cores = lease.cores_by_numa.iter().sum::<u32>().max(1);
     let cores: Vec<u32> = lease.peers.iter().map(|peer| peer.cores.max(1)).collect();
-    let tasks = repeated(&tasks(lease, body, are_tasks));
+    let tasks = compress_counts(&tasks(lease, body, are_tasks));
     let mut variables = vec![
         ("SLURM_CLUSTER_NAME", CLUSTER.to_owned()),
         ("SLURM_JOB_ID", lease.job_id.to_string()),
@@ -80,7 +80,7 @@ pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local
         ("SLURM_NODELIST", node_list.clone()),
         ("SLURM_JOB_NUM_NODES", nodes.to_string()),
         ("SLURM_NNODES", nodes.to_string()),
-        ("SLURM_JOB_CPUS_PER_NODE", if cores.is_empty() { own_cores.to_string() } else { repeated(&cores) }),
+        ("SLURM_JOB_CPUS_PER_NODE", if cores.is_empty() { own_cores.to_string() } else { compress_counts(&cores) }),
         ("SLURM_CPUS_ON_NODE", own_cores.to_string()),
         ("SLURM_TASKS_PER_NODE", tasks.clone()),
         ("SLURMD_NODENAME", name.to_owned()),
@@ -119,7 +119,7 @@ pub fn variables(name: &str, lease: &v1::DesiredLease, body: &v1::JobBody, local
 }
 
 /// Those that are known when the rank starts. `gpus`: those of the job on this machine, as its processes name them.
-pub fn of_start(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -> Vec<(&'static str, String)> {
+pub fn start_variables(lease: &v1::DesiredLease, gpus: &[String], now_ms: u64) -> Vec<(&'static str, String)> {
     let seconds = |ms: u64| (ms / 1_000).to_string();
     let mut variables = vec![("SLURM_JOB_START_TIME", seconds(now_ms))];
     variables.extend((lease.limit_ms > 0).then(|| ("SLURM_JOB_END_TIME", seconds(now_ms + lease.limit_ms))));
@@ -156,14 +156,14 @@ mod tests {
             ("7 8", "7,8"),
             ("", ""),
         ] {
-            assert_eq!(ranged(names.split_whitespace()), wanted, "{names}");
+            assert_eq!(hostlist(names.split_whitespace()), wanted, "{names}");
         }
     }
 
     #[test]
     fn numbers_of_machines_are_joined() {
-        assert_eq!(repeated(&[2, 2, 2, 1]), "2(x3),1");
-        assert_eq!(repeated(&[]), "");
+        assert_eq!(compress_counts(&[2, 2, 2, 1]), "2(x3),1");
+        assert_eq!(compress_counts(&[]), "");
         assert_eq!((spread(7, 3), spread(1, 2), spread(4, 0)), (vec![3, 2, 2], vec![1, 0], vec![4]));
     }
 
@@ -185,7 +185,7 @@ mod tests {
         }
     }
 
-    fn told(lease: &v1::DesiredLease, once: bool, env: &[(&str, &str)]) -> BTreeMap<&'static str, String> {
+    fn rank_variables(lease: &v1::DesiredLease, once: bool, env: &[(&str, &str)]) -> BTreeMap<&'static str, String> {
         let env = env.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let attached = Some(v1::Attached { once, slurm: true, ..Default::default() });
         variables("n2", lease, &v1::JobBody { env, attached, ..Default::default() }, 1).into_iter().collect()
@@ -193,7 +193,7 @@ mod tests {
 
     #[test]
     fn a_rank_is_a_task() {
-        let env = told(&lease(), false, &[]);
+        let env = rank_variables(&lease(), false, &[]);
         for (name, wanted) in [
             ("SLURM_JOB_NODELIST", "n[1-2]"),
             ("SLURM_JOB_CPUS_PER_NODE", "8(x2)"),
@@ -214,10 +214,10 @@ mod tests {
     #[test]
     fn a_batch_script_finds_the_tasks_that_were_asked_for() {
         let first = v1::DesiredLease { ranks: 1, first_rank: 0, world_size: 2, ..lease() };
-        let tasks = |env: &[(&str, &str)]| told(&first, true, env)["SLURM_TASKS_PER_NODE"].clone();
+        let tasks = |env: &[(&str, &str)]| rank_variables(&first, true, env)["SLURM_TASKS_PER_NODE"].clone();
         assert_eq!(tasks(&[]), "1(x2)");
         assert_eq!(tasks(&[("SLURM_NTASKS", "3")]), "2,1");
         assert_eq!(tasks(&[("SLURM_NTASKS", "8"), ("SLURM_NTASKS_PER_NODE", "4")]), "4(x2)");
-        assert!(!told(&first, true, &[]).contains_key("SLURM_NTASKS"), "it was not asked for");
+        assert!(!rank_variables(&first, true, &[]).contains_key("SLURM_NTASKS"), "it was not asked for");
     }
 }

@@ -12,12 +12,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::pipe::{PipeFlags, pipe_with};
 
-use super::forker::Forker;
+use super::forker::Zygote;
 use super::neighbours;
 use crate::shim::forker::Request;
 use crate::shim::order::wait_until_ready;
 use crate::shim::record::{Containment, Spec};
-use crate::shim::together::TOGETHER;
+use crate::shim::together::SHARED_NAMESPACE_FLAG;
 
 /// A rank's directory, its held lock, and the order to its shim.
 pub struct Prepared {
@@ -40,7 +40,7 @@ impl Fault {
 
 pub enum Started {
     /// The shim closes this pipe once it is ready.
-    Forked(OwnedFd, Forker),
+    Forked(OwnedFd, Zygote),
     /// The process that starts a rank's shim, or the shims of several ranks. It ends once they are ready.
     Run(Arc<Mutex<Child>>),
 }
@@ -65,12 +65,12 @@ impl Started {
 
 /// Starts one shim for each rank. `input` is for the first rank.
 pub fn spawn(
-    forker: &Forker,
+    forker: &Zygote,
     orders: Vec<Result<Prepared, Fault>>,
     mut input: Option<OwnedFd>,
     gpus: &[String],
 ) -> Vec<Result<Started, Fault>> {
-    let gpus = neighbours::argument(gpus);
+    let gpus = neighbours::gpus_argument(gpus);
     let has_namespace = |order: &Prepared| matches!(order.spec.containment, Containment::PidNamespace { .. });
     if orders.len() > 1 && orders.iter().flatten().any(has_namespace) {
         return together(command(forker, input), orders, gpus);
@@ -82,20 +82,20 @@ pub fn spawn(
     orders.into_iter().map(each).collect()
 }
 
-fn command(forker: &Forker, input: Option<OwnedFd>) -> Command {
+fn command(forker: &Zygote, input: Option<OwnedFd>) -> Command {
     let mut command = Command::new(&forker.shim()[0]);
     command.args(&forker.shim()[1..]).stderr(Stdio::null());
     command.stdout(input.map_or_else(Stdio::null, Stdio::from));
     command
 }
 
-fn alone(forker: &Forker, order: Prepared, input: Option<OwnedFd>, gpus: &str) -> Result<Started, Fault> {
+fn alone(forker: &Zygote, order: Prepared, input: Option<OwnedFd>, gpus: &str) -> Result<Started, Fault> {
     let Prepared { dir, lock, spec } = order;
     let (ready, told) =
         pipe_with(PipeFlags::CLOEXEC).map_err(|errno| Fault::node("starting the shim")(errno.into()))?;
     let request = Request::Shim { dir: dir.clone(), gpus: gpus.to_owned(), spec: Box::new(spec.clone()) };
     let files: Vec<_> = [lock.as_fd(), told.as_fd()].into_iter().chain(input.as_ref().map(AsFd::as_fd)).collect();
-    if forker.ask(&request, &files) {
+    if forker.submit(&request, &files) {
         return Ok(Started::Forked(ready, forker.clone()));
     }
     spec.write(&dir).map_err(Fault::node("shim's order"))?;
@@ -105,7 +105,7 @@ fn alone(forker: &Forker, order: Prepared, input: Option<OwnedFd>, gpus: &str) -
 
 /// Ranks that share a PID namespace get one process that makes the namespace and then their shims.
 fn together(mut command: Command, orders: Vec<Result<Prepared, Fault>>, gpus: String) -> Vec<Result<Started, Fault>> {
-    command.arg(TOGETHER).stdin(Stdio::null());
+    command.arg(SHARED_NAMESPACE_FLAG).stdin(Stdio::null());
     let mut locks = Vec::new();
     let mut add = |order: Result<Prepared, Fault>| {
         let Prepared { dir, lock, spec } = order?;

@@ -14,31 +14,31 @@ use tokio::sync::mpsc;
 use tokio::task::block_in_place;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-use trust::Met;
+use trust::PeerInfo;
 
-use super::logs::{Logs, has_ended, missing};
-use crate::shim::control::{Control, Phase};
+use super::logs::{NodeService, has_ended, missing};
+use crate::shim::control::{ControlPage, Phase};
 use crate::shim::record;
-use crate::shim::steps::{SOCKET, link, name_of};
+use crate::shim::steps::{SOCKET, link, socket_name};
 
 /// Messages buffered for a slow caller.
-const AHEAD: usize = 4;
+const MAX_BUFFERED_MESSAGES: usize = 4;
 
 #[tonic::async_trait]
-impl AgentSteps for Logs {
+impl AgentSteps for NodeService {
     type TalkStream = ReceiverStream<Result<FromStep, Status>>;
 
     async fn talk(&self, request: Request<Streaming<ToStep>>) -> Result<Response<Self::TalkStream>, Status> {
         self.check_cluster(&request)?;
-        let caller = request.extensions().get::<Met>().cloned();
+        let caller = request.extensions().get::<PeerInfo>().cloned();
         let mut said = request.into_inner();
         let call = said.message().await?.and_then(|first| first.call).unwrap_or_default();
         self.check_reader(call.token, call.permit.as_ref(), caller.as_ref())?;
         self.readers.check_steps(call.permit.as_ref())?;
         let first = ToStep { call: Some(StepCall { permit: None, ..call.clone() }), ..Default::default() };
         let bytes = first.encoded_len();
-        if bytes > link::PACKET {
-            let what = format!("the step's command and variables have {bytes} bytes, the limit is {}", link::PACKET);
+        if bytes > link::MAX_PACKET_BYTES {
+            let what = format!("the step's command and variables have {bytes} bytes, the limit is {}", link::MAX_PACKET_BYTES);
             return Err(error::refusal(reason::TOO_LARGE, what));
         }
         let step = block_in_place(|| self.reach(&call))?;
@@ -49,7 +49,7 @@ impl AgentSteps for Logs {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
             passed => passed?,
         }
-        let (told, stream) = mpsc::channel(AHEAD);
+        let (told, stream) = mpsc::channel(MAX_BUFFERED_MESSAGES);
         tokio::spawn(async move {
             tokio::select! {
                 () = up(&step, said) => {}
@@ -60,20 +60,20 @@ impl AgentSteps for Logs {
     }
 }
 
-impl Logs {
+impl NodeService {
     /// The way to the step's keeper, or to the shim that makes one.
     fn reach(&self, call: &StepCall) -> Result<OwnedFd, Status> {
         let (dir, token) = (self.attempts.rank_dir(call.token, call.rank), call.token);
         let name = match &call.what {
             Some(What::Start(_)) => SOCKET.to_owned(),
-            Some(What::Step(step)) => name_of(*step),
+            Some(What::Step(step)) => socket_name(*step),
             None => return Err(error::refusal(reason::INVALID_ARGUMENT, "the call names no step and starts none")),
         };
-        let refused = match link::reach(&dir, &name) {
+        let refused = match link::connect_to(&dir, &name) {
             Ok(step) => return Ok(step),
             Err(refused) => refused,
         };
-        let runs = || Control::open(&dir.join(record::CONTROL)).is_ok_and(|page| page.phase() == Phase::Started);
+        let runs = || ControlPage::open(&dir.join(record::CONTROL)).is_ok_and(|page| page.phase() == Phase::Started);
         Err(match (refused.kind(), &call.what) {
             _ if !dir.exists() => missing(&self.attempts, token),
             _ if has_ended(&dir) => error::refusal(reason::NOT_FOUND, format!("attempt {token} has ended here")),
@@ -98,7 +98,7 @@ impl Logs {
 
 async fn pass(step: &AsyncFd<OwnedFd>, message: &ToStep) -> io::Result<()> {
     let tell = |step: &OwnedFd| -> io::Result<()> {
-        if link::tell(step, message)? { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
+        if link::try_send(step, message)? { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
     };
     step.async_io(Interest::WRITABLE, tell).await
 }
@@ -117,7 +117,7 @@ async fn up(step: &AsyncFd<OwnedFd>, mut said: Streaming<ToStep>) {
 /// Until the step is gone.
 async fn down(step: &AsyncFd<OwnedFd>, told: &mpsc::Sender<Result<FromStep, Status>>) {
     let hear =
-        |step: &OwnedFd| -> io::Result<FromStep> { link::hear(step)?.ok_or_else(|| io::ErrorKind::WouldBlock.into()) };
+        |step: &OwnedFd| -> io::Result<FromStep> { link::try_receive(step)?.ok_or_else(|| io::ErrorKind::WouldBlock.into()) };
     while let Ok(message) = step.async_io(Interest::READABLE, hear).await {
         if told.send(Ok(message)).await.is_err() {
             return;

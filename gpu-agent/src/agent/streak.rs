@@ -2,13 +2,13 @@
 //! may all have the same mistake. Pure.
 
 /// Users whose jobs have to fail in a row.
-const MANY: usize = 3;
+const USER_THRESHOLD: usize = 3;
 
 /// The users whose jobs failed here since the last one that succeeded.
 #[derive(Debug, Default)]
-pub struct Streak(Vec<String>);
+pub struct FailureStreak(Vec<String>);
 
-impl Streak {
+impl FailureStreak {
     pub fn succeeded(&mut self) {
         self.0.clear();
     }
@@ -18,7 +18,7 @@ impl Streak {
         if !self.0.iter().any(|known| known == user) {
             self.0.push(user.to_owned());
         }
-        let is_long = self.0.len() >= MANY;
+        let is_long = self.0.len() >= USER_THRESHOLD;
         if is_long {
             self.0.clear();
         }
@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn only_failures_of_different_users_in_a_row_count() {
-        let mut streak = Streak::default();
+        let mut streak = FailureStreak::default();
         assert_eq!(["ann", "ann", "ann", "bob", "ann"].map(|user| streak.failed(user)), [false; 5]);
         streak.succeeded();
         assert_eq!(["eve", "ann", "bob", "eve"].map(|user| streak.failed(user)), [false, false, true, false]);

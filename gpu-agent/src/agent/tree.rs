@@ -16,9 +16,9 @@ use rustix::process::geteuid;
 use crate::shim::record::is_gone;
 
 /// Directories below each other that are measured; each one takes an open file.
-const DEPTH: usize = 100;
+const MAX_DEPTH: usize = 100;
 /// Bytes of a file that are read: more than a record has.
-const READ: u64 = 1 << 20;
+const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// The beginning of the file at an absolute path. A pipe is empty, and links are errors.
 pub fn read(path: &Path) -> io::Result<Vec<u8>> {
@@ -30,7 +30,7 @@ pub fn read(path: &Path) -> io::Result<Vec<u8>> {
     }
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let mut text = Vec::new();
-    File::from(openat(&at, name, flags, Mode::empty())?).take(READ).read_to_end(&mut text)?;
+    File::from(openat(&at, name, flags, Mode::empty())?).take(MAX_READ_BYTES).read_to_end(&mut text)?;
     Ok(text)
 }
 
@@ -45,7 +45,7 @@ pub struct Usage {
 pub fn usage(paths: &[PathBuf]) -> Usage {
     let mut total = Usage::default();
     for path in paths {
-        add_usage(CWD, path, DEPTH, &mut total);
+        add_usage(CWD, path, MAX_DEPTH, &mut total);
     }
     total
 }

@@ -18,29 +18,29 @@ use tokio::sync::Notify;
 
 use super::Options;
 use super::attempts::Attempts;
-use super::checks::{self, About, Checks, Failure, When};
+use super::checks::{self, CheckContext, SiteChecks, Failure, CheckPhase};
 use super::health::DIRTY;
-use super::streak::Streak;
+use super::streak::FailureStreak;
 use crate::discovery::vitals::Occupancy;
-use crate::discovery::xid::Step;
-use crate::discovery::{Failed, GpuBackend};
+use crate::discovery::xid::Remedy;
+use crate::discovery::{TestFailure, GpuBackend};
 use crate::kernel_text;
 
 /// How long the driver has to free the memory of a job that ended.
-pub const GRACE: Duration = Duration::from_secs(20);
+pub const DEFAULT_GPU_RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Memory that a GPU may have in use beyond the least that was seen on it, in MiB.
 const MARGIN_MIB: u64 = 512;
 /// Time between two looks at GPUs that are not free yet, while a job may wait for them.
-const LOOK: Duration = Duration::from_millis(100);
+const GPU_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time between two looks at what keeps jobs away: GPUs on which something is left, and a check that failed.
-const AGAIN: Duration = Duration::from_secs(5);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Ended attempts to remember.
-const ENDED: usize = 1_000;
+const MAX_ENDED_ATTEMPTS: usize = 1_000;
 const CHECKING: &str = "checking";
 
 /// An attempt that has ended here.
 #[derive(Clone, Debug)]
-pub struct Over {
+pub struct FinishedAttempt {
     pub token: u64,
     pub job_id: u64,
     pub gpus: Vec<String>,
@@ -55,7 +55,7 @@ struct State {
     /// Users of the attempts that this agent started.
     users: BTreeMap<u64, String>,
     ended: BTreeSet<u64>,
-    streak: Streak,
+    streak: FailureStreak,
     /// What was on the GPUs at this agent's start is known.
     has_stock: bool,
     /// Processes that were on the GPUs when this agent started, such as a monitor's.
@@ -68,14 +68,14 @@ struct State {
     /// The notes of attempts after which a check has failed.
     failed_after: Vec<PathBuf>,
     /// GPUs that failed a test, and were not reported yet.
-    faults: Vec<Failed>,
+    faults: Vec<TestFailure>,
 }
 
 /// Clones share the state.
 #[derive(Clone)]
-pub struct Turnover {
+pub struct PrologEpilog {
     state: Arc<Mutex<State>>,
-    checks: Checks,
+    checks: SiteChecks,
     backend: Arc<dyn GpuBackend>,
     attempts: Attempts,
     shim: Arc<[OsString]>,
@@ -86,21 +86,21 @@ pub struct Turnover {
 }
 
 /// Work under way; it ends when this is dropped.
-struct UnderWay<'a>(&'a Turnover, u64);
+struct WorkGuard<'a>(&'a PrologEpilog, u64);
 
-impl Drop for UnderWay<'_> {
+impl Drop for WorkGuard<'_> {
     fn drop(&mut self) {
         self.0.lock().under_way.remove(&self.1);
         self.0.changed.notify_one();
     }
 }
 
-impl Turnover {
+impl PrologEpilog {
     /// `node`: this machine's name.
     pub fn new(options: &Options, node: &str, backend: Arc<dyn GpuBackend>, attempts: Attempts) -> Self {
         Self {
             state: Arc::default(),
-            checks: Checks::of(&options.checks, node),
+            checks: SiteChecks::new(&options.checks, node),
             changed: backend.health_signal(),
             backend,
             attempts,
@@ -111,11 +111,11 @@ impl Turnover {
         }
     }
 
-    /// Notes an attempt that is about to start, and returns whether it has to be [admitted](Self::admit) first.
+    /// Notes an attempt that is about to start, and returns whether it has to be [admitted](Self::run_prolog) first.
     pub fn begins(&self, token: u64, user: &str, gpus: &[String]) -> bool {
         let mut state = self.lock();
         state.users.insert(token, user.to_owned());
-        self.checks.are_there(When::Before) || state.is_busy(gpus) || state.left_on(gpus).is_some()
+        self.checks.has_programs(CheckPhase::Before) || state.is_busy(gpus) || state.left_on(gpus).is_some()
     }
 
     /// Drops what is known of attempts that are settled, also of those that never ran.
@@ -127,25 +127,25 @@ impl Turnover {
     }
 
     /// Waits until the machine is ready for the attempt. An error says why it can't take it.
-    pub async fn admit(&self, lease: &DesiredLease, user: &str) -> Result<(), String> {
+    pub async fn run_prolog(&self, lease: &DesiredLease, user: &str) -> Result<(), String> {
         while self.lock().is_busy(&lease.gpu_uuids) {
-            tokio::time::sleep(LOOK / 10).await;
+            tokio::time::sleep(GPU_POLL_INTERVAL / 10).await;
         }
         if let Some(left) = self.lock().left_on(&lease.gpu_uuids) {
             return Err(left);
         }
-        let about = About { job_id: lease.job_id, user: user.to_owned(), gpus: lease.gpu_uuids.clone(), input: None };
-        self.check(When::Before, about).await
+        let about = CheckContext { job_id: lease.job_id, user: user.to_owned(), gpus: lease.gpu_uuids.clone(), input: None };
+        self.check(CheckPhase::Before, about).await
     }
 
     /// Begins what has to follow an attempt; call this before the next one can begin. `idle`: GPUs that no attempt uses.
-    pub fn follow(&self, over: Over, idle: impl FnOnce() -> Vec<String>, lane: &Handle) {
+    pub fn start_epilog(&self, over: FinishedAttempt, idle: impl FnOnce() -> Vec<String>, lane: &Handle) {
         let mut state = self.lock();
         let user = state.users.remove(&over.token);
         if !state.ended.insert(over.token) {
             return;
         }
-        if state.ended.len() > ENDED {
+        if state.ended.len() > MAX_ENDED_ATTEMPTS {
             state.ended.pop_first();
         }
         let is_odd = match over.succeeded {
@@ -157,26 +157,26 @@ impl Turnover {
             None => false,
         };
         let is_cleaned = state.has_stock && !self.is_shared && !over.gpus.is_empty();
-        if !is_odd && !is_cleaned && !self.checks.are_there(When::After) {
+        if !is_odd && !is_cleaned && !self.checks.has_programs(CheckPhase::After) {
             return;
         }
         state.under_way.insert(over.token, (!is_odd).then(|| over.gpus.clone()));
         drop(state);
         let (turnover, idle) = (self.clone(), is_odd.then(idle));
         lane.spawn(async move {
-            let _under_way = UnderWay(&turnover, over.token);
-            if turnover.checks.are_there(When::After) {
+            let _under_way = WorkGuard(&turnover, over.token);
+            if turnover.checks.has_programs(CheckPhase::After) {
                 let _ = File::create(turnover.note(over.token));
             }
             if is_cleaned {
                 turnover.clean(&over.gpus).await;
             }
-            if turnover.checks.are_there(When::After) {
+            if turnover.checks.has_programs(CheckPhase::After) {
                 // An agent before this one may have started the attempt.
-                let kept = || turnover.attempts.kept(over.token).map(|kept| kept.user).unwrap_or_default();
+                let kept = || turnover.attempts.read_record(over.token).map(|kept| kept.user).unwrap_or_default();
                 let user = user.unwrap_or_else(kept);
                 turnover
-                    .check_after(over.token, About { job_id: over.job_id, user, gpus: over.gpus, input: None })
+                    .check_after(over.token, CheckContext { job_id: over.job_id, user, gpus: over.gpus, input: None })
                     .await;
             }
             if let Some(idle) = idle {
@@ -187,21 +187,21 @@ impl Turnover {
 
     /// Whether an agent before this one has left the checks after this attempt unfinished, or failing.
     pub fn is_unchecked(&self, token: u64) -> bool {
-        self.checks.are_there(When::After) && self.note(token).exists()
+        self.checks.has_programs(CheckPhase::After) && self.note(token).exists()
     }
 
     fn note(&self, token: u64) -> PathBuf {
         self.attempts.dir(token).join(CHECKING)
     }
 
-    async fn check_after(&self, token: u64, about: About) {
+    async fn check_after(&self, token: u64, about: CheckContext) {
         let (note, began) = (self.note(token), Instant::now());
         let input = File::open(&note).ok().map(Arc::new);
         let is_held = |note: &Arc<File>| matches!(note.try_lock(), Err(TryLockError::WouldBlock));
-        while input.as_ref().is_some_and(is_held) && began.elapsed() < checks::LIMIT {
-            tokio::time::sleep(LOOK).await;
+        while input.as_ref().is_some_and(is_held) && began.elapsed() < checks::CHECKS_TIMEOUT {
+            tokio::time::sleep(GPU_POLL_INTERVAL).await;
         }
-        let has_passed = self.check(When::After, About { input, ..about }).await.is_ok();
+        let has_passed = self.check(CheckPhase::After, CheckContext { input, ..about }).await.is_ok();
         let mut state = self.lock();
         if !has_passed && state.failure.is_some() {
             state.failed_after.push(note);
@@ -212,7 +212,7 @@ impl Turnover {
     }
 
     /// Runs the site's checks, and notes what failed. An error is for the job that waits.
-    async fn check(&self, when: When, about: About) -> Result<(), String> {
+    async fn check(&self, when: CheckPhase, about: CheckContext) -> Result<(), String> {
         let (checks, gpus) = (self.checks.clone(), about.gpus.clone());
         let ran = tokio::task::spawn_blocking(move || checks.run(when, &about)).await;
         let Ok(Err(failure)) = ran else { return Ok(()) };
@@ -242,7 +242,7 @@ impl Turnover {
                 self.lock().dirty.extend(left);
                 return;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(GPU_POLL_INTERVAL).await;
         }
     }
 
@@ -295,14 +295,14 @@ impl Turnover {
             Ok(Err(why)) => tracing::info!(why, "the GPUs were not tested"),
             Err(_) => {}
         }
-        let _ = self.check(When::Before, About::default()).await;
+        let _ = self.check(CheckPhase::Before, CheckContext::default()).await;
     }
 
     /// Looks again at what keeps jobs away, for as long as the agent lives.
     pub async fn watch(self) {
         self.take_stock().await;
         loop {
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RECHECK_INTERVAL).await;
             let dirty: Vec<String> = self.lock().dirty.keys().cloned().collect();
             if !dirty.is_empty() {
                 let left = self.left(&dirty).await;
@@ -311,8 +311,8 @@ impl Turnover {
             let (checks, known) = (self.checks.clone(), self.lock().failure.clone());
             let failed = known.clone();
             let again = move || {
-                checks.look();
-                failed.and_then(|failure| checks.again(&failure).err())
+                checks.rescan();
+                failed.and_then(|failure| checks.rerun(&failure).err())
             };
             let Ok(failure) = tokio::task::spawn_blocking(again).await else { return };
             self.replace(known.as_ref(), failure);
@@ -337,7 +337,7 @@ impl Turnover {
     }
 
     /// Why this GPU gets no new job.
-    pub fn why(&self, gpu: &str) -> Option<String> {
+    pub fn unavailable_reason(&self, gpu: &str) -> Option<String> {
         self.lock().dirty.get(gpu).cloned()
     }
 
@@ -347,12 +347,12 @@ impl Turnover {
         let why = &state.failure.as_ref()?.why;
         Some(format!(
             "{why}; it runs again every {} s, and the machine comes back by itself once it passes",
-            AGAIN.as_secs()
+            RECHECK_INTERVAL.as_secs()
         ))
     }
 
     /// Takes the GPUs that failed a test since the last call.
-    pub fn faults(&self) -> Vec<Failed> {
+    pub fn take_faults(&self) -> Vec<TestFailure> {
         std::mem::take(&mut self.lock().faults)
     }
 
@@ -381,20 +381,20 @@ impl State {
         let least_mib = self.least_mib.entry(on.gpu_uuid.clone()).or_insert(used_mib);
         *least_mib = used_mib.min(*least_mib);
         let left_mib = used_mib - *least_mib;
-        let reset = Step::Reset.told(&on.gpu_uuid);
+        let reset = Remedy::Reset.instruction(&on.gpu_uuid);
         (left_mib > MARGIN_MIB).then(|| format!("{DIRTY}: {left_mib} MiB of its memory are left of a job; {reset}"))
     }
 }
 
 /// First letters of the driver's own programs, such as the server of MPS, and of its monitor.
-const OWN: [&str; 3] = ["nvidia-", "nv-hostengine", "dcgm"];
+const DRIVER_PROCESS_PREFIXES: [&str; 3] = ["nvidia-", "nv-hostengine", "dcgm"];
 
 /// A process as people look for it; `None` = it is one of the driver's own.
 fn program(pid: u32) -> Option<String> {
     let name = kernel_text::read(format!("/proc/{pid}/comm")).unwrap_or_default();
     match name.trim_end() {
         "" => Some(pid.to_string()),
-        name if OWN.iter().any(|own| name.starts_with(own)) => None,
+        name if DRIVER_PROCESS_PREFIXES.iter().any(|own| name.starts_with(own)) => None,
         name => Some(format!("{pid} ({name})")),
     }
 }
@@ -411,7 +411,7 @@ mod tests {
     struct Site {
         sim: Arc<SimBackend>,
         gpus: Vec<String>,
-        turnover: Turnover,
+        turnover: PrologEpilog,
         dir: tempfile::TempDir,
     }
 
@@ -423,7 +423,7 @@ mod tests {
             let attempts = Attempts::open(dir.path()).unwrap();
             let mut options = Options::new(Vec::new(), dir.path().to_owned());
             (options.checks, options.frees_within) = (dir.path().to_owned(), Duration::from_millis(300));
-            let turnover = Turnover::new(&options, "n1", sim.clone(), attempts);
+            let turnover = PrologEpilog::new(&options, "n1", sim.clone(), attempts);
             Self { sim, gpus, turnover, dir }
         }
 
@@ -432,7 +432,7 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap_or(Path::new("/"))).unwrap();
             std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
             std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
-            self.turnover.checks.look();
+            self.turnover.checks.rescan();
         }
 
         fn lease(&self, token: u64, gpu: usize) -> DesiredLease {
@@ -440,8 +440,8 @@ mod tests {
         }
 
         fn ends(&self, token: u64, gpu: usize, succeeded: Option<bool>) {
-            let over = Over { token, job_id: token, gpus: vec![self.gpus[gpu].clone()], succeeded };
-            self.turnover.follow(over, || self.gpus[gpu..].to_vec(), &Handle::current());
+            let over = FinishedAttempt { token, job_id: token, gpus: vec![self.gpus[gpu].clone()], succeeded };
+            self.turnover.start_epilog(over, || self.gpus[gpu..].to_vec(), &Handle::current());
         }
 
         async fn settled(&self) {
@@ -462,14 +462,14 @@ mod tests {
         assert!(turnover.begins(2, "ann", &site.lease(2, 3).gpu_uuids), "the driver may free it yet");
         assert!(!turnover.begins(3, "ann", &site.lease(3, 4).gpu_uuids), "other GPUs go on");
         site.sim.act(&Verb::Reset { gpu: 3 }).unwrap();
-        assert_eq!(turnover.admit(&site.lease(2, 3), "ann").await, Ok(()));
+        assert_eq!(turnover.run_prolog(&site.lease(2, 3), "ann").await, Ok(()));
 
         site.sim.act(&Verb::Dirty { gpu: 3, mib: 900, pid: None }).unwrap();
         site.ends(2, 3, Some(true));
-        let refused = turnover.admit(&site.lease(4, 3), "ann").await;
+        let refused = turnover.run_prolog(&site.lease(4, 3), "ann").await;
         assert!(refused.is_err_and(|why| why.starts_with(DIRTY) && why.contains("900 MiB")));
-        assert!(turnover.why(&site.gpus[3]).is_some() && turnover.why(&site.gpus[4]).is_none());
-        assert_eq!(turnover.admit(&site.lease(5, 4), "ann").await, Ok(()));
+        assert!(turnover.unavailable_reason(&site.gpus[3]).is_some() && turnover.unavailable_reason(&site.gpus[4]).is_none());
+        assert_eq!(turnover.run_prolog(&site.lease(5, 4), "ann").await, Ok(()));
     }
 
     #[test]
@@ -494,15 +494,15 @@ mod tests {
         let site = Site::new();
         site.check("before.d/fans", "echo 'two fans stand still'; exit 1");
         assert!(site.turnover.begins(1, "ann", &[]));
-        let refused = site.turnover.admit(&site.lease(1, 0), "ann").await;
+        let refused = site.turnover.run_prolog(&site.lease(1, 0), "ann").await;
         assert_eq!(refused, Err("fans (before.d): two fans stand still".to_owned()));
         assert!(site.turnover.refusal().is_some_and(|why| why.contains("two fans") && why.contains("by itself")));
-        assert!(site.turnover.faults().is_empty());
+        assert!(site.turnover.take_faults().is_empty());
 
         site.check("after.d/gpu", "echo 'odd results'; exit 10");
         site.ends(1, 2, Some(true));
         site.settled().await;
-        assert_eq!(site.turnover.faults(), [(site.gpus[2].clone(), "gpu (after.d): odd results".to_owned())]);
+        assert_eq!(site.turnover.take_faults(), [(site.gpus[2].clone(), "gpu (after.d): odd results".to_owned())]);
     }
 
     #[tokio::test]
@@ -514,12 +514,12 @@ mod tests {
             site.ends(token, 0, Some(false));
         }
         site.settled().await;
-        assert!(site.turnover.faults().is_empty(), "two users may be wrong");
+        assert!(site.turnover.take_faults().is_empty(), "two users may be wrong");
         site.turnover.begins(4, "eve", &[]);
         site.ends(4, 0, Some(false));
         assert!(site.turnover.begins(5, "ann", &[]), "even a job without GPUs waits");
-        assert_eq!(site.turnover.admit(&site.lease(5, 1), "ann").await, Ok(()));
-        let faults = site.turnover.faults();
+        assert_eq!(site.turnover.run_prolog(&site.lease(5, 1), "ann").await, Ok(()));
+        let faults = site.turnover.take_faults();
         assert!(faults.len() == 1 && faults[0].0 == site.gpus[5], "{faults:?}");
     }
 }

@@ -15,25 +15,25 @@ use std::time::{Duration, Instant};
 use rustix::io::Errno;
 use rustix::process::test_kill_process;
 
-use super::remarks::span;
-use super::shims::{Obstacle, Shims};
+use super::remarks::format_duration;
+use super::shims::{KillObstacle, Shims};
 use crate::kernel_text;
 use crate::shim::contain::{Remains, children};
-use crate::shim::groups::Own;
+use crate::shim::groups::ProcessCgroups;
 
-const LOOK: Duration = Duration::from_secs(3);
+const SCAN_INTERVAL: Duration = Duration::from_secs(3);
 /// A killed process that takes longer than this to end hangs. A process with much memory takes seconds.
-const HANGS: Duration = Duration::from_secs(8);
+const KILL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of jobs that a remark names.
-const NAMED: usize = 3;
+const MAX_JOBS_IN_WARNING: usize = 3;
 const SIGKILL: u64 = 1 << 8;
 /// Where a process waits that a control group (v1) holds frozen. In one of v2 it can be killed.
 const REFRIGERATOR: &str = "__refrigerator";
 /// Without /proc no process is taken for gone.
-const BLIND: &str = "/proc is not mounted, so jobs may not end, and keep their GPUs: as root, mount -t proc proc /proc";
+const NO_PROC_WARNING: &str = "/proc is not mounted, so jobs may not end, and keep their GPUs: as root, mount -t proc proc /proc";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Why {
+enum StuckReason {
     Hangs,
     /// It belongs to another user.
     Spared,
@@ -43,7 +43,7 @@ enum Why {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Process {
-    why: Why,
+    why: StuckReason,
     /// Where the attempt's record has told it.
     job: Option<u64>,
     pid: i32,
@@ -57,7 +57,7 @@ struct Process {
 
 /// The first hanging process of each attempt, by token. Clones share the list.
 #[derive(Clone, Default)]
-pub struct Undying {
+pub struct UnkillableMonitor {
     found: Arc<Mutex<BTreeMap<u64, Process>>>,
     /// Attempts that were logged, with their jobs.
     said: Arc<Mutex<BTreeMap<u64, u64>>>,
@@ -65,10 +65,10 @@ pub struct Undying {
     is_blind: Arc<AtomicBool>,
 }
 
-impl Undying {
+impl UnkillableMonitor {
     pub async fn watch(self, shims: Shims) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(SCAN_INTERVAL).await;
             self.look_for_proc();
             self.look(&shims.pids(), &shims.obstacles(), Path::new("/proc"));
         }
@@ -77,14 +77,14 @@ impl Undying {
     fn look_for_proc(&self) {
         let is_blind = !Path::new("/proc/self").exists();
         match (self.is_blind.swap(is_blind, Ordering::Relaxed), is_blind) {
-            (false, true) => tracing::error!("{BLIND}"),
+            (false, true) => tracing::error!("{NO_PROC_WARNING}"),
             (true, false) => tracing::info!("/proc is mounted again"),
             _ => {}
         }
     }
 
     /// `shims`: token and process number of each shim.
-    fn look(&self, shims: &[(u64, i32)], obstacles: &[(u64, Obstacle)], proc: &Path) {
+    fn look(&self, shims: &[(u64, i32)], obstacles: &[(u64, KillObstacle)], proc: &Path) {
         let mut before = std::mem::take(&mut *lock(&self.found));
         let mut found = BTreeMap::new();
         let hanging = shims
@@ -100,14 +100,14 @@ impl Undying {
 
     /// A remark for operators, as a clause without a full stop; each job is also logged once. `job_of`: an attempt's
     /// job.
-    pub fn told(&self, job_of: impl Fn(u64) -> Option<u64>) -> Option<String> {
+    pub fn warning(&self, job_of: impl Fn(u64) -> Option<u64>) -> Option<String> {
         if self.is_blind.load(Ordering::Relaxed) {
-            return Some(BLIND.to_owned());
+            return Some(NO_PROC_WARNING.to_owned());
         }
         let found = lock(&self.found);
         let hang: BTreeMap<u64, (u64, &Process)> = found
             .iter()
-            .filter(|(_, process)| process.since.elapsed() >= HANGS)
+            .filter(|(_, process)| process.since.elapsed() >= KILL_TIMEOUT)
             .filter_map(|(token, process)| Some((*token, (job_of(*token).or(process.job)?, process))))
             .collect();
         let mut said = lock(&self.said);
@@ -121,7 +121,7 @@ impl Undying {
         for (token, (job, process)) in &hang {
             if said.insert(*token, *job).is_none() {
                 let advice = match (&process.why, &process.thaws) {
-                    (Why::Hangs, None) => ": look at the file systems that the job uses, and at the kernel's log",
+                    (StuckReason::Hangs, None) => ": look at the file systems that the job uses, and at the kernel's log",
                     _ => "",
                 };
                 tracing::error!(
@@ -131,8 +131,8 @@ impl Undying {
                 );
             }
         }
-        let mut told: Vec<String> = hang.values().take(NAMED).map(|(job, process)| sentence(*job, process)).collect();
-        if let Some(more) = hang.len().checked_sub(NAMED).filter(|more| *more > 0) {
+        let mut told: Vec<String> = hang.values().take(MAX_JOBS_IN_WARNING).map(|(job, process)| sentence(*job, process)).collect();
+        if let Some(more) = hang.len().checked_sub(MAX_JOBS_IN_WARNING).filter(|more| *more > 0) {
             told.push(format!("so do {more} more jobs"));
         }
         (!told.is_empty()).then(|| told.join("; "))
@@ -141,13 +141,13 @@ impl Undying {
 
 fn sentence(job: u64, process: &Process) -> String {
     let Process { why, pid, name, place, thaws, since, .. } = process;
-    if *why == Why::Hidden {
+    if *why == StuckReason::Hidden {
         return format!(
             "job {job} can't end: its shim died, and /proc hides processes from the agent. It ends what is left once it sees all: sudo \
              mount -o remount,hidepid=0 /proc"
         );
     }
-    if *why == Why::Spared {
+    if *why == StuckReason::Spared {
         let named = if name.is_empty() { pid.to_string() } else { format!("{name} ({pid})") };
         return format!(
             "job {job} can't end: its process {named} runs as another user, and the agent may not kill it: sudo kill -KILL {pid}"
@@ -156,22 +156,22 @@ fn sentence(job: u64, process: &Process) -> String {
     if let Some(file) = thaws {
         return format!(
             "job {job} can't end: its process {name} ({pid}) has been frozen for {}, and ends once it is thawed: echo THAWED > {}",
-            span(since.elapsed()),
+            format_duration(since.elapsed()),
             file.display()
         );
     }
     let place = place.as_ref().map(|place| format!(", in {place}")).unwrap_or_default();
     format!(
         "job {job} can't end: its process {name} ({pid}) has hung in the kernel for {}{place}",
-        span(since.elapsed())
+        format_duration(since.elapsed())
     )
 }
 
-fn in_the_way(proc: &Path, Obstacle { remains, job }: Obstacle) -> Option<Process> {
+fn in_the_way(proc: &Path, KillObstacle { remains, job }: KillObstacle) -> Option<Process> {
     let (why, pid) = match remains {
         Remains::Killed(pid) => return undying(proc, pid).map(|process| Process { job, ..process }),
-        Remains::Spared(pid) => (Why::Spared, pid),
-        Remains::Hidden => (Why::Hidden, 0),
+        Remains::Spared(pid) => (StuckReason::Spared, pid),
+        Remains::Hidden => (StuckReason::Hidden, 0),
         Remains::Unknown => return None,
     };
     // The last search may lie a minute back, and a line that kills must not name a number that is free again.
@@ -202,7 +202,7 @@ fn undying(proc: &Path, pid: i32) -> Option<Process> {
     };
     let thaws = if place.as_deref() == Some(REFRIGERATOR) { freezer(&hanging) } else { None };
     Some(Process {
-        why: Why::Hangs,
+        why: StuckReason::Hangs,
         job: None,
         pid,
         name: field(&status, "Name")?.to_owned(),
@@ -214,7 +214,7 @@ fn undying(proc: &Path, pid: i32) -> Option<Process> {
 
 /// The file by which the group is thawed that freezes this process. A group also freezes all groups below it.
 fn freezer(process: &Path) -> Option<PathBuf> {
-    let groups = Own::of_process(process);
+    let groups = ProcessCgroups::for_process(process);
     let own = groups.v1("freezer")?;
     let is_frozen_itself =
         |group: &&Path| fs::read_to_string(group.join("freezer.self_freezing")).is_ok_and(|text| text.trim() == "1");
@@ -267,18 +267,18 @@ mod tests {
     const CLOSES: &str = "Name:\tpython3\nState:\tD (disk sleep)\nThreads:\t1\nSigPnd:\t0000000000000000\n";
     const ENDED: &str = "Name:\tpython3\nState:\tZ (zombie)\nThreads:\t1\nSigPnd:\t0000000000000000\n";
 
-    fn told(undying: &Undying, after: Duration) -> Option<String> {
+    fn warning_after(undying: &UnkillableMonitor, after: Duration) -> Option<String> {
         for process in lock(&undying.found).values_mut() {
             process.since = process.since.checked_sub(after).unwrap();
         }
-        undying.told(|token| Some(token + 100))
+        undying.warning(|token| Some(token + 100))
     }
 
     #[test]
     fn a_frozen_process_is_told_with_what_thaws_it() {
         let (place, thaws) = (Some(REFRIGERATOR.to_owned()), Some("/g/freezer.state".into()));
         let frozen =
-            Process { why: Why::Hangs, job: None, pid: 12, name: "sh".into(), place, thaws, since: Instant::now() };
+            Process { why: StuckReason::Hangs, job: None, pid: 12, name: "sh".into(), place, thaws, since: Instant::now() };
         let told = sentence(107, &frozen);
         assert!(told.ends_with("ends once it is thawed: echo THAWED > /g/freezer.state"), "{told}");
         assert_eq!(freezer(Path::new("/no/such/process")), None);
@@ -286,10 +286,10 @@ mod tests {
 
     #[test]
     fn what_hangs_after_the_death_of_its_shim_is_told_by_the_job_of_its_record() {
-        let (proc, undying) = (proc(&[(12, KILLED)]), Undying::default());
-        undying.look(&[], &[(7, Obstacle { remains: Remains::Killed(12), job: Some(3) })], proc.path());
-        lock(&undying.found).values_mut().for_each(|process| process.since -= HANGS);
-        let told = undying.told(|_| None).unwrap();
+        let (proc, undying) = (proc(&[(12, KILLED)]), UnkillableMonitor::default());
+        undying.look(&[], &[(7, KillObstacle { remains: Remains::Killed(12), job: Some(3) })], proc.path());
+        lock(&undying.found).values_mut().for_each(|process| process.since -= KILL_TIMEOUT);
+        let told = undying.warning(|_| None).unwrap();
         assert!(told.starts_with("job 3 can't end: its process python3 (12) has hung"), "{told}");
     }
 
@@ -297,15 +297,15 @@ mod tests {
     fn a_killed_process_that_stays_is_told_after_a_while() {
         for (status, hangs) in [(RUNS, false), (KILLED, true), (CLOSES, true), (ENDED, false)] {
             let proc = proc(&[(11, ENDED), (12, status)]);
-            let undying = Undying::default();
+            let undying = UnkillableMonitor::default();
             undying.look(&[(7, 10)], &[], proc.path());
-            assert_eq!(told(&undying, Duration::ZERO), None, "it may just take its time");
+            assert_eq!(warning_after(&undying, Duration::ZERO), None, "it may just take its time");
             undying.look(&[(7, 10)], &[], proc.path());
             let wanted =
                 "job 107 can't end: its process python3 (12) has hung in the kernel for 40 s, in percpu_rwsem_wait";
-            assert_eq!(told(&undying, Duration::from_secs(40)).as_deref(), hangs.then_some(wanted), "{status}");
+            assert_eq!(warning_after(&undying, Duration::from_secs(40)).as_deref(), hangs.then_some(wanted), "{status}");
             undying.look(&[], &[], proc.path());
-            assert_eq!(told(&undying, Duration::from_secs(40)), None, "gone");
+            assert_eq!(warning_after(&undying, Duration::from_secs(40)), None, "gone");
         }
     }
 }

@@ -9,7 +9,7 @@ use proto::Message;
 use proto::v1::{GpuHealthFact, ReportHealthRequest};
 
 use super::fence::with_spare;
-use crate::shim::record::{is_gone, replace};
+use crate::shim::record::{is_gone, write_atomically};
 
 /// It has the id of the boot in a line, then a report with the faults.
 const FILE: &str = "unheard-faults";
@@ -21,7 +21,7 @@ pub fn write(dir: &Path, boot: &str, faults: Vec<GpuHealthFact>) -> io::Result<(
     }
     let report = ReportHealthRequest { facts: faults, ..Default::default() };
     let bytes = [boot.as_bytes(), b"\n", &report.encode_to_vec()].concat();
-    with_spare(dir, || replace(&dir.join(FILE), &bytes, false))
+    with_spare(dir, || write_atomically(&dir.join(FILE), &bytes, false))
 }
 
 /// Those of this boot.

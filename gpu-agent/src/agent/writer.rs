@@ -10,21 +10,21 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::retention::Steady;
-use crate::shim::record::replace;
+use super::retention::ClockStability;
+use crate::shim::record::write_atomically;
 
 const FILE: &str = "clock";
 const PROBE: &str = "clock.now";
 /// A directory not written for this long has no live agent.
-const SILENT: Duration = Duration::from_secs(30);
+const STAMP_TTL: Duration = Duration::from_secs(30);
 /// How long to watch a directory that was written more recently: longer than the time between two writes.
-const WATCHED: Duration = Duration::from_secs(15);
-const LOOK: Duration = Duration::from_millis(250);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Writer {
+pub struct OwnerStamp {
     #[serde(flatten)]
-    pub steady: Steady,
+    pub steady: ClockStability,
     /// The machine's name; agents of earlier releases write none.
     #[serde(default)]
     pub machine: String,
@@ -32,13 +32,13 @@ pub struct Writer {
     pub address: String,
 }
 
-impl Writer {
+impl OwnerStamp {
     pub fn read(dir: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(dir.join(FILE)).ok()?).ok()
     }
 
     pub fn write(&self, dir: &Path) -> io::Result<()> {
-        replace(&dir.join(FILE), &serde_json::to_vec(self)?, false)
+        write_atomically(&dir.join(FILE), &serde_json::to_vec(self)?, false)
     }
 
     fn is_other(&self, boot: &str) -> bool {
@@ -46,7 +46,7 @@ impl Writer {
     }
 }
 
-impl fmt::Display for Writer {
+impl fmt::Display for OwnerStamp {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.machine.as_str() {
             "" => write!(to, "another machine"),
@@ -57,16 +57,16 @@ impl fmt::Display for Writer {
 
 /// Finds another machine that writes the directory while this one, with boot id `boot`, starts on it. A recent record
 /// may be this machine's own from before a reboot, so the directory is watched for a while.
-pub async fn other(dir: &Path, boot: &str) -> Option<Writer> {
-    let found = Writer::read(dir).filter(|found| found.is_other(boot))?;
-    if age(dir).is_ok_and(|age| age >= SILENT) {
+pub async fn find_other_owner(dir: &Path, boot: &str) -> Option<OwnerStamp> {
+    let found = OwnerStamp::read(dir).filter(|found| found.is_other(boot))?;
+    if age(dir).is_ok_and(|age| age >= STAMP_TTL) {
         return None;
     }
-    tracing::info!("{found} wrote this directory just now: looking for {} s whether it still does", WATCHED.as_secs());
+    tracing::info!("{found} wrote this directory just now: looking for {} s whether it still does", OBSERVATION_PERIOD.as_secs());
     let began = Instant::now();
-    while began.elapsed() < WATCHED {
-        tokio::time::sleep(LOOK).await;
-        let now = Writer::read(dir).filter(|now| now.is_other(boot) && *now != found);
+    while began.elapsed() < OBSERVATION_PERIOD {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let now = OwnerStamp::read(dir).filter(|now| now.is_other(boot) && *now != found);
         if now.is_some() {
             return now;
         }

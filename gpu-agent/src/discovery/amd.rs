@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-use super::backend::{BackendError, Failed, GpuBackend, HealthEvent};
+use super::backend::{BackendError, TestFailure, GpuBackend, HealthEvent};
 use super::machine::{Gpu, Host, Inventory, PcieClass, Topology, renumber};
 use super::nvml::Health;
 use super::sim::gpu_uuid;
-use super::slots::{Read, Slots};
+use super::slots::{SlotReading, Slots};
 use super::vitals::{Load, Occupancy, Reading, Vitals};
 use super::{host, pci, typical};
 
@@ -30,16 +30,16 @@ const DEVICES: &str = "sys/class/kfd/kfd/topology/nodes";
 const PROCESSES: &str = "sys/class/kfd/kfd/proc";
 
 /// A graphics chip with less memory of its own is a part of the CPU.
-const LEAST_MIB: u64 = 2_048;
+const MIN_MEMORY_MIB: u64 = 2_048;
 /// Kinds of memory that are the GPU's own.
 const OWN_MEMORY: std::ops::RangeInclusive<u64> = 1..=2;
 /// The type of a link of AMD's fabric, and its weight if no other GPU is in between.
 const XGMI: u64 = 11;
-const DIRECT: u64 = 15;
+const DIRECT_LINK_WEIGHT: u64 = 15;
 /// Its weight between partitions of one GPU.
-const INSIDE: u64 = 13;
+const PARTITION_LINK_WEIGHT: u64 = 13;
 /// What the kernel tells of each such link, in MB/s.
-const TOLD_MBPS: u64 = 50_000;
+const REPORTED_LINK_MBPS: u64 = 50_000;
 
 /// GPUs by the numbers of their PCI devices.
 const MODELS: [(&[u64], &str); 12] = [
@@ -58,15 +58,15 @@ const MODELS: [(&[u64], &str); 12] = [
 ];
 
 /// The variable that selects the GPUs that a process sees.
-pub const SELECTED: &str = "ROCR_VISIBLE_DEVICES";
+pub const VISIBLE_DEVICES: &str = "ROCR_VISIBLE_DEVICES";
 
 /// The variables by which a process sees these GPUs alone, in this order. `names`: as ROCR calls them.
 ///
 /// HIP numbers those that ROCR has selected, from 0 on. Where its own variable is missing it reads CUDA's, and some
 /// frameworks refuse to start if the two differ.
-pub fn selecting(names: &[String]) -> [(&'static str, String); 3] {
+pub fn visibility_variables(names: &[String]) -> [(&'static str, String); 3] {
     let numbers = (0..names.len()).map(|number| number.to_string()).collect::<Vec<_>>().join(",");
-    [(SELECTED, names.join(",")), ("HIP_VISIBLE_DEVICES", numbers.clone()), ("CUDA_VISIBLE_DEVICES", numbers)]
+    [(VISIBLE_DEVICES, names.join(",")), ("HIP_VISIBLE_DEVICES", numbers.clone()), ("CUDA_VISIBLE_DEVICES", numbers)]
 }
 
 /// The GPUs of this machine.
@@ -74,12 +74,12 @@ pub struct AmdBackend {
     root: PathBuf,
     /// Names GPUs that have no number of their own.
     machine: (String, u64),
-    seen: Mutex<Seen>,
+    seen: Mutex<BackendState>,
     signal: Arc<Notify>,
 }
 
 #[derive(Default)]
-struct Seen {
+struct BackendState {
     slots: Slots,
     health: Health,
 }
@@ -87,7 +87,7 @@ struct Seen {
 type Properties = BTreeMap<String, u64>;
 
 /// A GPU as KFD has it.
-struct Found {
+struct KfdGpu {
     /// The number of its directory.
     device: u64,
     /// By which KFD names it to processes.
@@ -103,7 +103,7 @@ struct Found {
     is_partition: bool,
 }
 
-impl Found {
+impl KfdGpu {
     fn is(&self, property: &str) -> u64 {
         self.properties.get(property).copied().unwrap_or(0)
     }
@@ -115,9 +115,9 @@ impl Found {
     /// Links of AMD's fabric that go to the other GPU, or to another partition of the same. Those that all partitions of a GPU
     /// share do not count.
     fn fabric_links_to(&self, other: &Self) -> u32 {
-        let is_direct = |link: &&Properties| is_fabric(link, DIRECT) || is_fabric(link, INSIDE);
+        let is_direct = |link: &&Properties| is_fabric(link, DIRECT_LINK_WEIGHT) || is_fabric(link, PARTITION_LINK_WEIGHT);
         // Older kernels tell no bandwidth.
-        let count = |link: &Properties| (link.get("max_bandwidth").copied().unwrap_or(0) / TOLD_MBPS).max(1);
+        let count = |link: &Properties| (link.get("max_bandwidth").copied().unwrap_or(0) / REPORTED_LINK_MBPS).max(1);
         self.links_to(other).filter(is_direct).map(count).sum::<u64>() as u32
     }
 
@@ -136,12 +136,12 @@ impl AmdBackend {
     pub fn open(root: &Path, machine: &str, seed: u64) -> Option<Self> {
         let machine = (machine.to_owned(), seed);
         let backend = Self { root: root.to_owned(), machine, seen: Mutex::default(), signal: Arc::default() };
-        let has_gpus = backend.found().iter().any(|found| found.memory_mib >= LEAST_MIB);
+        let has_gpus = backend.found().iter().any(|found| found.memory_mib >= MIN_MEMORY_MIB);
         has_gpus.then_some(backend)
     }
 
     /// All GPUs, in the order of KFD.
-    fn found(&self) -> Vec<Found> {
+    fn found(&self) -> Vec<KfdGpu> {
         let devices = numbered(&self.root.join(DEVICES)).into_iter();
         let devices = devices.map(|(device, path)| (device, properties(&path), path));
         let gpus: Vec<_> = devices.filter(|(_, it, _)| it.get("simd_count").is_some_and(|units| *units > 0)).collect();
@@ -151,7 +151,7 @@ impl AmdBackend {
         let devices: Vec<u64> = gpus.iter().map(|(device, _, _)| *device).collect();
         // Such a link also goes to a CPU in the same package.
         let is_inside =
-            |link: &Properties| is_fabric(link, INSIDE) && link.get("node_to").is_some_and(|to| devices.contains(to));
+            |link: &Properties| is_fabric(link, PARTITION_LINK_WEIGHT) && link.get("node_to").is_some_and(|to| devices.contains(to));
         let found = gpus.into_iter().enumerate().map(|(place, (device, it, path))| {
             let number = own_number(&it);
             let (uuid, rocr) = match is_unique(number) {
@@ -169,24 +169,24 @@ impl AmdBackend {
             let is_partition = links.iter().any(is_inside);
             let bus = bus_of(&it, is_partition);
             let (id, memory_mib) = (number_in(&path.join("gpu_id")), bytes >> 20);
-            Found { device, id, properties: it, memory_mib, links, uuid, rocr, bus, is_partition }
+            KfdGpu { device, id, properties: it, memory_mib, links, uuid, rocr, bus, is_partition }
         });
         found.collect()
     }
 
     /// The GPUs that jobs may have, by slot. A GPU that vanished keeps its slot.
-    fn offered(&self, slots: &mut Slots) -> Vec<(u32, Found)> {
-        slots.look();
+    fn offered(&self, slots: &mut Slots) -> Vec<(u32, KfdGpu)> {
+        slots.begin_scan();
         let mut offered = Vec::new();
-        for (place, found) in (0..).zip(self.found()).filter(|(_, found)| found.memory_mib >= LEAST_MIB) {
-            slots.answers(place, &found.uuid, Read::There);
-            offered.push((slots.of(&found.uuid, &found.uuid), found));
+        for (place, found) in (0..).zip(self.found()).filter(|(_, found)| found.memory_mib >= MIN_MEMORY_MIB) {
+            slots.mark_responsive(place, &found.uuid, SlotReading::There);
+            offered.push((slots.assign(&found.uuid, &found.uuid), found));
         }
         offered.sort_by_key(|(slot, _)| *slot);
         offered
     }
 
-    fn gpu(&self, slot: u32, found: &Found) -> Gpu {
+    fn gpu(&self, slot: u32, found: &KfdGpu) -> Gpu {
         let model = MODELS.iter().find(|(devices, _)| devices.contains(&found.is("device_id"))).map(|(_, name)| *name);
         let generation = found.generation();
         let is_named = found.rocr.starts_with("GPU-");
@@ -206,7 +206,7 @@ impl AmdBackend {
         }
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, BackendState> {
         // No panic can leave the state half changed, so a poisoned lock is safe to use.
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -214,7 +214,7 @@ impl AmdBackend {
 
 impl GpuBackend for AmdBackend {
     fn inventory(&self) -> Result<Inventory, BackendError> {
-        let Seen { slots, health } = &mut *self.seen();
+        let BackendState { slots, health } = &mut *self.seen();
         let gpus: Vec<Gpu> = self.offered(slots).iter().map(|(slot, found)| self.gpu(*slot, found)).collect();
         if health.note(slots, &gpus) {
             self.signal.notify_one();
@@ -224,7 +224,7 @@ impl GpuBackend for AmdBackend {
     }
 
     fn topology(&self) -> Result<Topology, BackendError> {
-        let gpus: Vec<Found> = self.offered(&mut self.seen().slots).into_iter().map(|(_, found)| found).collect();
+        let gpus: Vec<KfdGpu> = self.offered(&mut self.seen().slots).into_iter().map(|(_, found)| found).collect();
         let tree: Vec<Option<pci::Device>> = gpus.iter().map(|gpu| pci::device(&self.root, &gpu.bus)).collect();
         let nodes = host::node_directories(&self.root).len();
         let links = |a: usize, b: usize| match a == b {
@@ -256,7 +256,7 @@ impl GpuBackend for AmdBackend {
 
     /// How much each GPU is used. Of its condition the driver tells nothing that is judged here.
     fn vitals(&self) -> Result<Vec<Reading>, BackendError> {
-        let reading = |(slot, gpu): (u32, Found)| {
+        let reading = |(slot, gpu): (u32, KfdGpu)| {
             let device = self.root.join("sys/bus/pci/devices").join(&gpu.bus);
             let busy = fs::read_to_string(device.join("gpu_busy_percent")).ok();
             let busy_pct = busy.and_then(|text| text.trim().parse().ok());
@@ -270,7 +270,7 @@ impl GpuBackend for AmdBackend {
 
     fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError> {
         let processes = numbered(&self.root.join(PROCESSES));
-        let on = |gpu: Found| {
+        let on = |gpu: KfdGpu| {
             let has_memory = |path: &Path| number_in(&path.join(format!("vram_{}", gpu.id))) > 0;
             let pids = processes.iter().filter(|(_, path)| has_memory(path)).map(|(pid, _)| *pid as u32).collect();
             Occupancy { gpu_uuid: gpu.uuid, used_mib: None, pids }
@@ -278,7 +278,7 @@ impl GpuBackend for AmdBackend {
         Ok(self.found().into_iter().map(on).collect())
     }
 
-    fn test(&self, _: &[String], _: &[OsString]) -> Result<Vec<Failed>, String> {
+    fn test(&self, _: &[String], _: &[OsString]) -> Result<Vec<TestFailure>, String> {
         Err("there is no test for AMD's GPUs".to_owned())
     }
 

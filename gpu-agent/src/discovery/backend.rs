@@ -25,7 +25,7 @@ pub struct HealthEvent {
     pub gpu_uuid: String,
     pub slot: u32,
     pub what: Fault,
-    pub judgement: xid::Judgement,
+    pub judgement: xid::Diagnosis,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -40,7 +40,7 @@ pub enum Fault {
 }
 
 /// A GPU that failed its test, by UUID, and how.
-pub type Failed = (String, String);
+pub type TestFailure = (String, String);
 
 /// Access to the GPUs of one machine. A call may block for as long as the watchdog allows (30 s), so never call it on
 /// an async thread.
@@ -58,7 +58,7 @@ pub trait GpuBackend: Send + Sync {
 
     /// Tests the memory of these idle GPUs, and the ways between them. `shim`: the program that does it, since a test may
     /// hang or crash. An error says why there was none.
-    fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<Failed>, String>;
+    fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<TestFailure>, String>;
 
     /// Begins to hear the errors that the driver reports; they become health events.
     fn listen(&self);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 /// Minor numbers of a slice's files. `gpu`: the number in `/dev/nvidia<gpu>`; `instance`, `compute`: the driver's ids of the
 /// slice. `None` = the driver does not tell.
-pub fn of_slice(root: &Path, gpu: u32, instance: u32, compute: u32) -> Option<Vec<u32>> {
+pub fn slice_minors(root: &Path, gpu: u32, instance: u32, compute: u32) -> Option<Vec<u32>> {
     let instance = root.join(format!("proc/driver/nvidia/capabilities/gpu{gpu}/mig/gi{instance}"));
     let minor = |dir: &Path| {
         let text = std::fs::read_to_string(dir.join("access")).ok()?;
@@ -28,7 +28,7 @@ mod tests {
         };
         write("mig/gi7", 336);
         write("mig/gi7/ci0", 337);
-        assert_eq!(of_slice(root.path(), 2, 7, 0), Some(vec![336, 337]));
-        assert_eq!((of_slice(root.path(), 2, 7, 1), of_slice(root.path(), 0, 7, 0)), (None, None));
+        assert_eq!(slice_minors(root.path(), 2, 7, 0), Some(vec![336, 337]));
+        assert_eq!((slice_minors(root.path(), 2, 7, 1), slice_minors(root.path(), 0, 7, 0)), (None, None));
     }
 }

@@ -19,10 +19,10 @@ impl CpuList {
             return Ok(CpuList::default());
         }
         let ranges = text.split(',').map(range).collect::<Result<Vec<_>, _>>()?;
-        Ok(CpuList::of(ranges))
+        Ok(CpuList::from_ranges(ranges))
     }
 
-    fn of(mut ranges: Vec<(u32, u32)>) -> CpuList {
+    fn from_ranges(mut ranges: Vec<(u32, u32)>) -> CpuList {
         ranges.sort_unstable();
         let mut merged: Vec<(u32, u32)> = Vec::with_capacity(ranges.len());
         for (first, last) in ranges {
@@ -54,12 +54,12 @@ impl CpuList {
             let (first, last) = (a.0.max(b.0), a.1.min(b.1));
             (first <= last).then_some((first, last))
         };
-        CpuList::of(self.0.iter().flat_map(|a| other.0.iter().filter_map(move |b| overlap(a, b))).collect())
+        CpuList::from_ranges(self.0.iter().flat_map(|a| other.0.iter().filter_map(move |b| overlap(a, b))).collect())
     }
 
     /// The ids that are in one of the two sets.
     pub fn union(&self, other: &CpuList) -> CpuList {
-        CpuList::of(self.0.iter().chain(&other.0).copied().collect())
+        CpuList::from_ranges(self.0.iter().chain(&other.0).copied().collect())
     }
 }
 

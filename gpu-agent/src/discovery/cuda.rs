@@ -13,20 +13,20 @@ use std::time::{Duration, Instant};
 
 use libloading::{Library, Symbol};
 
-use super::backend::Failed;
+use super::backend::TestFailure;
 
 const LIBRARY: &str = "libcuda.so.1";
 /// First argument of the process: the GPUs follow, by UUID and separated by commas.
-pub const TEST: &str = "--test-gpus";
+pub const TEST_FLAG: &str = "--test-gpus";
 /// The variable by which CUDA chooses its GPUs.
 const VISIBLE: &str = "CUDA_VISIBLE_DEVICES";
 /// The first start of CUDA after a boot takes some seconds for each GPU.
-const LIMIT: Duration = Duration::from_secs(30);
+const TEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes that are written and read on each GPU; a quarter of what is free, if that is less.
-const MOST_BYTES: usize = 256 << 20;
-const LEAST_BYTES: usize = 1 << 20;
+const MAX_TEST_BYTES: usize = 256 << 20;
+const MIN_TEST_BYTES: usize = 1 << 20;
 /// The most bytes that go from one GPU to the next.
-const RING_BYTES: usize = 64 << 20;
+const MAX_RING_BYTES: usize = 64 << 20;
 const PATTERNS: [u32; 2] = [0x5555_5555, 0xaaaa_aaaa];
 /// CUDA's answer if the memory is taken: the GPU is in use, and not sick.
 const OUT_OF_MEMORY: c_int = 2;
@@ -53,17 +53,17 @@ type Launch = unsafe extern "C" fn(
 type Address = u64;
 
 /// Tests the GPUs in a process of its own, which `shim` starts. An error says why there was no test.
-pub fn test_apart(gpus: &[String], shim: &[OsString]) -> Result<Vec<Failed>, String> {
+pub fn test_in_subprocess(gpus: &[String], shim: &[OsString]) -> Result<Vec<TestFailure>, String> {
     // Of slices a process sees one alone.
     let gpus: Vec<String> = gpus.iter().filter(|gpu| !gpu.starts_with("MIG-")).cloned().collect();
     let Some((program, words)) = shim.split_first().filter(|_| !gpus.is_empty()) else { return Ok(Vec::new()) };
     let mut command = Command::new(program);
-    command.args(words).arg(TEST).arg(gpus.join(",")).stdin(Stdio::null()).stderr(Stdio::null());
+    command.args(words).arg(TEST_FLAG).arg(gpus.join(",")).stdin(Stdio::null()).stderr(Stdio::null());
     let mut child = command.stdout(Stdio::piped()).spawn().map_err(|error| format!("it does not start: {error}"))?;
     let began = Instant::now();
     let ended = loop {
         match child.try_wait() {
-            Ok(None) if began.elapsed() < LIMIT => std::thread::sleep(Duration::from_millis(20)),
+            Ok(None) if began.elapsed() < TEST_TIMEOUT => std::thread::sleep(Duration::from_millis(20)),
             Ok(ended) => break ended,
             Err(error) => return Err(error.to_string()),
         }
@@ -71,7 +71,7 @@ pub fn test_apart(gpus: &[String], shim: &[OsString]) -> Result<Vec<Failed>, Str
     let Some(ended) = ended else {
         // It may hang in the kernel, so nothing waits for its end.
         let _ = child.kill();
-        return Ok(all(&gpus, &format!("a test of it did not end within {} s", LIMIT.as_secs())));
+        return Ok(all(&gpus, &format!("a test of it did not end within {} s", TEST_TIMEOUT.as_secs())));
     };
     let mut text = String::new();
     child.stdout.take().map(|mut out| out.read_to_string(&mut text)).transpose().map_err(|error| error.to_string())?;
@@ -82,12 +82,12 @@ pub fn test_apart(gpus: &[String], shim: &[OsString]) -> Result<Vec<Failed>, Str
     }
 }
 
-fn all(gpus: &[String], why: &str) -> Vec<Failed> {
+fn all(gpus: &[String], why: &str) -> Vec<TestFailure> {
     gpus.iter().map(|gpu| (gpu.clone(), why.to_owned())).collect()
 }
 
 /// `GPU-...: what failed`
-fn failed(line: &str) -> Option<Failed> {
+fn failed(line: &str) -> Option<TestFailure> {
     line.split_once(": ").map(|(gpu, why)| (gpu.to_owned(), why.to_owned()))
 }
 
@@ -110,12 +110,12 @@ pub fn main(gpus: &str) -> i32 {
 }
 
 /// `gpus`: those that CUDA was told to use, in its order.
-fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<Failed>, String> {
+fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<TestFailure>, String> {
     // SAFETY: loading NVIDIA's library runs its own initialisation alone.
     let library = unsafe { Library::new(library) }.map_err(|error| format!("no CUDA driver library: {error}"))?;
     // It has threads of its own by now, so it stays until the process ends.
     let library: &'static Library = Box::leak(Box::new(library));
-    let cuda = Cuda::of(library).map_err(|error| format!("an old CUDA driver library: {error}"))?;
+    let cuda = Cuda::load(library).map_err(|error| format!("an old CUDA driver library: {error}"))?;
     // SAFETY: each call below gets what its signature asks for, and addresses that outlive it.
     if let Err(why) = cuda.done(unsafe { (cuda.init)(0) }) {
         return Ok(all(gpus, &format!("CUDA does not start: {why}")));
@@ -129,14 +129,14 @@ fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<Failed>, String> {
     for (ordinal, gpu) in (0..).zip(&gpus[..seen]) {
         match cuda.open(ordinal).and_then(|opened| cuda.try_memory(&opened).map(|()| opened)) {
             Ok(opened) => sound.push((gpu, opened)),
-            Err(Trouble::Busy) => {}
-            Err(Trouble::Fault(why)) => faults.push((gpu.clone(), why)),
+            Err(TestError::Busy) => {}
+            Err(TestError::Fault(why)) => faults.push((gpu.clone(), why)),
         }
     }
     let without_ways = faults.len();
     for (at, (gpu, to)) in sound.iter().enumerate().filter(|_| sound.len() > 1) {
         let (other, from) = &sound[(at + sound.len() - 1) % sound.len()];
-        if let Err(Trouble::Fault(why)) = cuda.try_way(from, to) {
+        if let Err(TestError::Fault(why)) = cuda.try_way(from, to) {
             faults.push(((*gpu).clone(), format!("data from {other} did not come whole: {why}")));
         }
     }
@@ -146,14 +146,14 @@ fn test(library: &OsStr, gpus: &[String]) -> Result<Vec<Failed>, String> {
     Ok(faults)
 }
 
-enum Trouble {
+enum TestError {
     /// Other programs have the GPU's memory.
     Busy,
     Fault(String),
 }
 
 /// A GPU whose context is made; it ends with the process.
-struct Opened {
+struct GpuContext {
     device: Device,
     context: Context,
 }
@@ -186,7 +186,7 @@ struct Cuda<'a> {
 }
 
 impl<'a> Cuda<'a> {
-    fn of(library: &'a Library) -> Result<Self, libloading::Error> {
+    fn load(library: &'a Library) -> Result<Self, libloading::Error> {
         // SAFETY: the types are those of cuda.h.
         unsafe {
             Ok(Self {
@@ -223,12 +223,12 @@ impl<'a> Cuda<'a> {
         Err(format!("{} (CUDA error {answer})", text.unwrap_or_else(|| "unknown".to_owned())))
     }
 
-    fn tried(&self, answer: c_int) -> Result<(), Trouble> {
-        if answer == OUT_OF_MEMORY { Err(Trouble::Busy) } else { self.done(answer).map_err(Trouble::Fault) }
+    fn tried(&self, answer: c_int) -> Result<(), TestError> {
+        if answer == OUT_OF_MEMORY { Err(TestError::Busy) } else { self.done(answer).map_err(TestError::Fault) }
     }
 
-    fn open(&self, ordinal: c_int) -> Result<Opened, Trouble> {
-        let mut opened = Opened { device: 0, context: std::ptr::null_mut() };
+    fn open(&self, ordinal: c_int) -> Result<GpuContext, TestError> {
+        let mut opened = GpuContext { device: 0, context: std::ptr::null_mut() };
         // SAFETY: both calls write one value each.
         unsafe {
             self.tried((self.device)(&mut opened.device, ordinal))?;
@@ -237,12 +237,12 @@ impl<'a> Cuda<'a> {
         Ok(opened)
     }
 
-    fn enter(&self, opened: &Opened) -> Result<(), Trouble> {
+    fn enter(&self, opened: &GpuContext) -> Result<(), TestError> {
         // SAFETY: the context was made by `open`, and never ends before the process.
         self.tried(unsafe { (self.enter)(opened.context) })
     }
 
-    fn allocate(&self, bytes: usize) -> Result<Buffer<'_>, Trouble> {
+    fn allocate(&self, bytes: usize) -> Result<Buffer<'_>, TestError> {
         let mut at = 0;
         // SAFETY: the call writes one address.
         self.tried(unsafe { (self.allocate)(&mut at, bytes) })?;
@@ -250,15 +250,15 @@ impl<'a> Cuda<'a> {
     }
 
     /// How many bytes a test takes of the GPU that was entered.
-    fn room(&self) -> Result<usize, Trouble> {
+    fn room(&self) -> Result<usize, TestError> {
         let (mut free, mut total) = (0, 0);
         // SAFETY: the call writes two sizes.
         self.tried(unsafe { (self.free_memory)(&mut free, &mut total) })?;
-        Ok((free / 4).clamp(LEAST_BYTES, MOST_BYTES) & !0xfff)
+        Ok((free / 4).clamp(MIN_TEST_BYTES, MAX_TEST_BYTES) & !0xfff)
     }
 
     /// Writes patterns into much of the GPU's free memory, and reads them back.
-    fn try_memory(&self, opened: &Opened) -> Result<(), Trouble> {
+    fn try_memory(&self, opened: &GpuContext) -> Result<(), TestError> {
         self.enter(opened)?;
         let buffer = self.allocate(self.room()?)?;
         PATTERNS.iter().try_for_each(|pattern| {
@@ -268,10 +268,10 @@ impl<'a> Cuda<'a> {
     }
 
     /// Sends data from one GPU to the other.
-    fn try_way(&self, from: &Opened, to: &Opened) -> Result<(), Trouble> {
+    fn try_way(&self, from: &GpuContext, to: &GpuContext) -> Result<(), TestError> {
         let [sent, old] = PATTERNS;
         self.enter(from)?;
-        let bytes = self.room()?.min(RING_BYTES);
+        let bytes = self.room()?.min(MAX_RING_BYTES);
         let source = self.allocate(bytes)?;
         source.fill(sent)?;
         self.enter(to)?;
@@ -284,20 +284,20 @@ impl<'a> Cuda<'a> {
 }
 
 impl Buffer<'_> {
-    fn fill(&self, pattern: u32) -> Result<(), Trouble> {
+    fn fill(&self, pattern: u32) -> Result<(), TestError> {
         // SAFETY: the buffer has as many words.
         self.cuda.tried(unsafe { (self.cuda.fill)(self.at, pattern, self.bytes / 4) })?;
         // SAFETY: it takes nothing.
         self.cuda.tried(unsafe { (self.cuda.wait)() })
     }
 
-    fn holds(&self, pattern: u32) -> Result<(), Trouble> {
+    fn holds(&self, pattern: u32) -> Result<(), TestError> {
         let mut words = vec![!pattern; self.bytes / 4];
         // SAFETY: `words` has room for all bytes.
         self.cuda.tried(unsafe { (self.cuda.read)(words.as_mut_ptr().cast(), self.at, words.len() * 4) })?;
         match words.iter().filter(|word| **word != pattern).count() {
             0 => Ok(()),
-            wrong => Err(Trouble::Fault(format!("{wrong} of {} words were read back changed", words.len()))),
+            wrong => Err(TestError::Fault(format!("{wrong} of {} words were read back changed", words.len()))),
         }
     }
 }
@@ -313,9 +313,9 @@ impl Drop for Buffer<'_> {
 mod tests {
     use super::*;
 
-    fn by(script: &str) -> Result<Vec<Failed>, String> {
+    fn by(script: &str) -> Result<Vec<TestFailure>, String> {
         let shim = ["sh", "-c", script, "sh"].map(OsString::from);
-        test_apart(&["GPU-a".to_owned(), "GPU-b".to_owned()], &shim)
+        test_in_subprocess(&["GPU-a".to_owned(), "GPU-b".to_owned()], &shim)
     }
 
     #[test]
@@ -325,7 +325,7 @@ mod tests {
         assert_eq!(by("echo no CUDA; exit 1"), Err("no CUDA".to_owned()));
         assert_eq!(by("kill -SEGV $$").map(|faults| faults.len()), Ok(2));
         for gpus in [vec![], vec!["MIG-a".to_owned()]] {
-            assert_eq!(test_apart(&gpus, &["false".into()]), Ok(vec![]), "there is nothing to test");
+            assert_eq!(test_in_subprocess(&gpus, &["false".into()]), Ok(vec![]), "there is nothing to test");
         }
     }
 

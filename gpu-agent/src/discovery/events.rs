@@ -12,46 +12,46 @@ use nvml_wrapper::error::NvmlError;
 use nvml_wrapper::{Device, EventSet, Nvml};
 
 /// Longest wait in a call; the thread ends so long after its listener.
-const WAIT_MS: u32 = 1_000;
+const WAIT_TIMEOUT_MS: u32 = 1_000;
 /// Wait after the driver refused to tell of errors, as while a GPU is lost.
-const AGAIN: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The number for an error that the driver can't tell.
-const UNKNOWN: u32 = 999;
+const UNKNOWN_XID: u32 = 999;
 
 /// Told of each error: the UUID of the whole GPU, and the error's number.
-type Hear<T> = fn(&T, &str, u32);
+type XidHandler<T> = fn(&T, &str, u32);
 
 /// Starts the thread. It ends with the listener, or at once if no GPU reports errors.
-pub(super) fn listen<T: Send + Sync + 'static>(listener: &Arc<T>, hear: Hear<T>) -> std::io::Result<()> {
+pub(super) fn listen<T: Send + Sync + 'static>(listener: &Arc<T>, hear: XidHandler<T>) -> std::io::Result<()> {
     let listener = Arc::downgrade(listener);
     thread::Builder::new().name("nvml events".to_owned()).spawn(move || run(&listener, hear)).map(drop)
 }
 
-fn run<T>(listener: &Weak<T>, hear: Hear<T>) {
+fn run<T>(listener: &Weak<T>, hear: XidHandler<T>) {
     let mut said = false;
     while listener.strong_count() > 0 {
         let Err(error) = Nvml::init().and_then(|nvml| pass_on(&nvml, listener, hear)) else { return };
         if !std::mem::replace(&mut said, true) {
             tracing::warn!(%error, "the NVIDIA driver tells of no errors now; asking again");
         }
-        thread::sleep(AGAIN);
+        thread::sleep(RETRY_DELAY);
     }
 }
 
-fn pass_on<T>(nvml: &Nvml, listener: &Weak<T>, hear: Hear<T>) -> Result<(), NvmlError> {
+fn pass_on<T>(nvml: &Nvml, listener: &Weak<T>, hear: XidHandler<T>) -> Result<(), NvmlError> {
     let (events, boards) = subscribe(nvml)?;
     if boards.is_empty() {
         return Ok(());
     }
     while listener.strong_count() > 0 {
-        let event = match events.wait(WAIT_MS) {
+        let event = match events.wait(WAIT_TIMEOUT_MS) {
             Ok(event) => event,
             Err(NvmlError::Timeout) => continue,
             Err(error) => return Err(error),
         };
         let code = match event.event_data {
-            Some(XidError::Value(code)) => u32::try_from(code).unwrap_or(UNKNOWN),
-            Some(XidError::Unknown) => UNKNOWN,
+            Some(XidError::Value(code)) => u32::try_from(code).unwrap_or(UNKNOWN_XID),
+            Some(XidError::Unknown) => UNKNOWN_XID,
             None => continue,
         };
         // A GPU that fell off the bus may not tell its UUID any more.

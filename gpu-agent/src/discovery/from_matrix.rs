@@ -13,7 +13,7 @@ use super::typical::{self, GpuModel};
 const HOST_MIB_PER_GPU: u64 = 65_536;
 
 /// A CPU list with fewer CPUs per GPU was cut by a job's cpuset, and says nothing about the machine.
-const FEWEST_CPUS_PER_GPU: usize = 2;
+const MIN_CPUS_PER_GPU: usize = 2;
 
 /// Cores of a NUMA domain per GPU if nothing states them.
 const CORES_PER_GPU: u32 = 8;
@@ -121,7 +121,7 @@ fn host(facts: &Facts, domains: &[u32], numa_nodes: &[u32]) -> Host {
     for domain in 0..all {
         let gpus: Vec<usize> = (0..domains.len()).filter(|gpu| domains[*gpu] == domain).collect();
         let shown = gpus.iter().map(|gpu| counts[*gpu]).max().unwrap_or(0) / sharing;
-        let whole = shown >= gpus.len() * FEWEST_CPUS_PER_GPU;
+        let whole = shown >= gpus.len() * MIN_CPUS_PER_GPU;
         let cores = if whole { shown as u32 } else { gpus.len() as u32 * CORES_PER_GPU };
         let node = gpus.first().map_or(domain, |gpu| numa_nodes[*gpu]);
         match numa.iter_mut().find(|known| known.node == node) {

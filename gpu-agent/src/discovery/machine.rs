@@ -137,7 +137,7 @@ pub struct Topology {
 
 impl Topology {
     /// The topology of the GPUs at the positions `kept`, ascending.
-    pub fn of(&self, kept: &[usize]) -> Topology {
+    pub fn subset(&self, kept: &[usize]) -> Topology {
         fn square<T: Clone>(rows: &[Vec<T>], kept: &[usize]) -> Vec<Vec<T>> {
             kept.iter().map(|a| kept.iter().map(|b| rows[*a][*b].clone()).collect()).collect()
         }
@@ -164,9 +164,9 @@ impl Topology {
 impl Topology {
     /// The topology with some GPUs cut into slices. `devices`: for each device the position of its GPU, and whether it
     /// is a slice. Slices have no NVLinks and can't reach another device's memory.
-    pub fn cut(&self, devices: &[(usize, bool)]) -> Topology {
+    pub fn with_slices(&self, devices: &[(usize, bool)]) -> Topology {
         let positions: Vec<usize> = devices.iter().map(|(gpu, _)| *gpu).collect();
-        let mut cut = self.of(&positions);
+        let mut cut = self.subset(&positions);
         for (a, (gpu, is_slice)) in devices.iter().enumerate() {
             for (b, (other, other_is_slice)) in devices.iter().enumerate().filter(|(b, _)| *b != a) {
                 if *is_slice || *other_is_slice {
@@ -251,7 +251,7 @@ mod tests {
             }],
             ..Topology::default()
         };
-        let part = whole.of(&[1, 2]);
+        let part = whole.subset(&[1, 2]);
         assert_eq!(part.nvlinks, [[0, 4], [4, 0]]);
         assert_eq!(part.domains, [0, 0]);
         assert_eq!(part.pcie_mbps, [2, 3]);
@@ -270,12 +270,12 @@ mod tests {
             domains: vec![0, 1, 1],
             ..Topology::default()
         };
-        let cut = whole.cut(&[(0, false), (1, true), (1, true), (2, false)]);
+        let cut = whole.with_slices(&[(0, false), (1, true), (1, true), (2, false)]);
         assert_eq!(cut.nvlinks, [[0, 0, 0, 4], [0; 4], [0; 4], [4, 0, 0, 0]]);
         assert_eq!((cut.pcie[1][2], cut.pcie[1][1], cut.pcie[0][1]), (PcieClass::Pix, PcieClass::Own, PcieClass::Sys));
         assert_eq!((cut.domains, cut.pcie_mbps), (vec![0, 1, 1, 1], vec![1, 2, 2, 3]));
         assert!(cut.switched && !cut.p2p);
-        assert!(!whole.cut(&[(0, true), (1, true)]).switched);
+        assert!(!whole.with_slices(&[(0, true), (1, true)]).switched);
     }
 
     #[test]

@@ -44,7 +44,7 @@ pub mod xid;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use backend::{BackendError, Failed, Fault, GpuBackend, HealthEvent};
+pub use backend::{BackendError, TestFailure, Fault, GpuBackend, HealthEvent};
 pub use machine::{Host, Inventory, Survey, Topology};
 pub use models::{ModelError, Selection};
 pub use sim::{Model, SimBackend};
@@ -77,7 +77,7 @@ pub fn check(gpus: &str) -> Result<(), ModelError> {
 }
 
 /// A backend; if it is simulated, also the handle that makes it fail.
-pub struct Opened {
+pub struct OpenBackend {
     pub backend: Arc<dyn GpuBackend>,
     pub simulated: Option<Arc<SimBackend>>,
 }
@@ -85,7 +85,7 @@ pub struct Opened {
 /// Opens the selected backend. `machine` and `seed` identify a simulated machine: its GPUs keep their UUIDs over
 /// restarts with the same values. A missing driver is no error: the machine then has no GPUs, and its inventory says
 /// why.
-pub fn open(selection: &Selection, machine: &str, seed: u64) -> Result<Opened, ModelError> {
+pub fn open(selection: &Selection, machine: &str, seed: u64) -> Result<OpenBackend, ModelError> {
     let model = match selection {
         Selection::Real => {
             let root = Path::new("/");
@@ -94,12 +94,12 @@ pub fn open(selection: &Selection, machine: &str, seed: u64) -> Result<Opened, M
                 Some(amd) => Arc::new(amd),
                 None => Arc::new(nvml::NvmlBackend::open(root)),
             };
-            return Ok(Opened { backend, simulated: None });
+            return Ok(OpenBackend { backend, simulated: None });
         }
         Selection::Named(name) => Model::named(name)?,
         Selection::File(path) => Model::file(path)?,
         Selection::Mock => Model::mock()?,
     };
     let sim = Arc::new(SimBackend::new(model, machine, seed));
-    Ok(Opened { backend: Arc::<SimBackend>::clone(&sim), simulated: Some(sim) })
+    Ok(OpenBackend { backend: Arc::<SimBackend>::clone(&sim), simulated: Some(sim) })
 }

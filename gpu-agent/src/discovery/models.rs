@@ -13,7 +13,7 @@ use super::sim::{GpuFacts, Model, Slice};
 use super::{from_matrix, matrix};
 
 /// The built-in models, by the name that `--gpus sim:NAME` takes.
-const NAMED: [(&str, &str); 5] = [
+const BUILT_IN: [(&str, &str); 5] = [
     ("hgx-h100", include_str!("../../machines/hgx-h100.toml")),
     ("dgx1-v100", include_str!("../../machines/dgx1-v100.toml")),
     ("a100-bridged", include_str!("../../machines/a100-bridged.toml")),
@@ -29,7 +29,7 @@ const MAX_GPUS: usize = 128;
 
 /// Names of the built-in models, in display order.
 pub fn names() -> impl Iterator<Item = &'static str> {
-    NAMED.iter().map(|(name, _)| *name)
+    BUILT_IN.iter().map(|(name, _)| *name)
 }
 
 /// The GPUs that the user chose for an agent.
@@ -93,7 +93,7 @@ impl Model {
     /// A built-in model by name.
     pub fn named(name: &str) -> Result<Model, ModelError> {
         let (name, text) =
-            NAMED.iter().find(|(known, _)| *known == name).ok_or_else(|| ModelError::Unknown(name.to_owned()))?;
+            BUILT_IN.iter().find(|(known, _)| *known == name).ok_or_else(|| ModelError::Unknown(name.to_owned()))?;
         embedded(name, text)
     }
 
@@ -408,7 +408,7 @@ fn apply_mig(tables: &[MigTable], model: &mut Model) -> Result<(), String> {
         return Err(format!("[[mig]]: expected at most {MAX_GPUS} GPUs and slices, found {}", devices.len()));
     }
     let cut: Vec<(usize, bool)> = devices.iter().map(|(gpu, slice)| (*gpu, slice.is_some())).collect();
-    model.topology = model.topology.cut(&cut);
+    model.topology = model.topology.with_slices(&cut);
     model.numa_nodes = cut.iter().map(|(gpu, _)| model.numa_nodes[*gpu]).collect();
     model.slices = devices.into_iter().map(|(_, slice)| slice).collect();
     Ok(())

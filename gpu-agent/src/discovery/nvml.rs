@@ -17,15 +17,15 @@ use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper::{Device, Nvml};
 use tokio::sync::Notify;
 
-use super::backend::{BackendError, Failed, Fault, GpuBackend, HealthEvent};
+use super::backend::{BackendError, TestFailure, Fault, GpuBackend, HealthEvent};
 use super::machine::{Gpu, Host, Inventory, Topology};
-use super::slots::{Read, Slots, Standing};
+use super::slots::{SlotReading, Slots, SlotState};
 use super::vitals::{self, Occupancy, Reading, Vitals};
-use super::watchdog::Guarded;
+use super::watchdog::Watchdog;
 use super::{caps, cuda, events, host, pci, typical, xid};
 
 /// A driver call that takes longer than this hangs.
-const CALL_LIMIT: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// NVIDIA's number on the PCI bus.
 pub(super) const NVIDIA: &str = "0x10de";
@@ -39,14 +39,14 @@ const FABRIC_IN_PROGRESS: u32 = 2;
 
 /// The GPUs of this machine.
 pub struct NvmlBackend {
-    driver: Result<Guarded<Driver>, String>,
+    driver: Result<Watchdog<Driver>, String>,
     root: PathBuf,
-    heard: Arc<Heard>,
+    heard: Arc<EventSink>,
 }
 
 /// What the driver told by itself or by an inventory, and the agent's bell.
 #[derive(Default)]
-struct Heard {
+struct EventSink {
     health: Mutex<Health>,
     signal: Arc<Notify>,
 }
@@ -68,13 +68,13 @@ impl Health {
     /// after its GPU came back, which bounds the events between two drains.
     pub fn note(&mut self, slots: &Slots, present: &[Gpu]) -> bool {
         let before = self.events.len();
-        for (slot, uuid, standing) in slots.standing(|slot| present.iter().any(|gpu| gpu.slot == slot)) {
+        for (slot, uuid, standing) in slots.states(|slot| present.iter().any(|gpu| gpu.slot == slot)) {
             match standing {
-                Standing::There => drop(self.lost.remove(&slot)),
-                Standing::Gone(judgement) if self.lost.insert(slot) => {
+                SlotState::There => drop(self.lost.remove(&slot)),
+                SlotState::Gone(judgement) if self.lost.insert(slot) => {
                     self.events.push(HealthEvent { gpu_uuid: uuid.to_owned(), slot, what: Fault::Lost, judgement });
                 }
-                Standing::Gone(_) | Standing::Unread => {}
+                SlotState::Gone(_) | SlotState::Unread => {}
             }
         }
         self.events.len() > before
@@ -86,14 +86,14 @@ impl Health {
             gpu_uuid: uuid.to_owned(),
             slot,
             what: Fault::Xid { code, pid: None },
-            judgement: xid::judge(code),
+            judgement: xid::diagnose(code),
         };
         let room = MAX_EVENTS.saturating_sub(self.events.len());
         self.events.extend(self.slots.on_board(board).take(room).map(of));
     }
 }
 
-impl Heard {
+impl EventSink {
     fn health(&self) -> MutexGuard<'_, Health> {
         // No panic can leave the state half changed, so a poisoned lock is safe to use.
         self.health.lock().unwrap_or_else(PoisonError::into_inner)
@@ -119,7 +119,7 @@ impl NvmlBackend {
         let make =
             move || Driver { nvml: Nvml::init().map_err(|e| absent(&e, &owned)), root: owned, slots: Slots::default() };
         let driver =
-            Guarded::start("nvml", CALL_LIMIT, make).map_err(|e| format!("the driver thread did not start: {e}"));
+            Watchdog::start("nvml", CALL_TIMEOUT, make).map_err(|e| format!("the driver thread did not start: {e}"));
         NvmlBackend { driver, root: root.to_owned(), heard: Arc::default() }
     }
 
@@ -191,19 +191,19 @@ impl GpuBackend for NvmlBackend {
     fn occupancy(&self) -> Result<Vec<Occupancy>, BackendError> {
         let read = self.call("processes", |nvml, _, slots| {
             let found = devices(nvml, slots, &mut Vec::new())?;
-            let on = |gpu: &Found<'_>| vitals::occupancy(gpu.uuid.clone(), &gpu.device, gpu.board());
+            let on = |gpu: &SlottedDevice<'_>| vitals::occupancy(gpu.uuid.clone(), &gpu.device, gpu.board());
             Ok(found.iter().map(on).collect::<Vec<_>>())
         })?;
         Ok(read.unwrap_or_default())
     }
 
-    fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<Failed>, String> {
-        cuda::test_apart(gpus, shim)
+    fn test(&self, gpus: &[String], shim: &[OsString]) -> Result<Vec<TestFailure>, String> {
+        cuda::test_in_subprocess(gpus, shim)
     }
 
     fn listen(&self) {
         let has_driver = matches!(self.call("driver version", |nvml, _, _| nvml.sys_driver_version()), Ok(Ok(_)));
-        if has_driver && let Err(error) = events::listen(&self.heard, Heard::hear) {
+        if has_driver && let Err(error) = events::listen(&self.heard, EventSink::hear) {
             tracing::warn!(%error, "errors of GPUs are not heard at once");
         }
     }
@@ -231,7 +231,7 @@ impl GpuBackend for NvmlBackend {
 }
 
 /// A GPU, or a slice of one (a MIG instance), in its slot.
-struct Found<'a> {
+struct SlottedDevice<'a> {
     slot: u32,
     uuid: String,
     device: Device<'a>,
@@ -239,7 +239,7 @@ struct Found<'a> {
     whole: Option<Device<'a>>,
 }
 
-impl<'a> Found<'a> {
+impl<'a> SlottedDevice<'a> {
     /// The whole GPU, which has the place on the PCIe bus.
     fn board(&self) -> &Device<'a> {
         self.whole.as_ref().unwrap_or(&self.device)
@@ -264,9 +264,9 @@ impl<'a> Found<'a> {
 
 /// All devices by slot; a GPU that is cut is replaced by its slices. A device whose UUID can't be read can't be
 /// identified, so it is left out with a note.
-fn devices<'a>(nvml: &'a Nvml, slots: &mut Slots, notes: &mut Vec<String>) -> Result<Vec<Found<'a>>, NvmlError> {
+fn devices<'a>(nvml: &'a Nvml, slots: &mut Slots, notes: &mut Vec<String>) -> Result<Vec<SlottedDevice<'a>>, NvmlError> {
     let mut found = Vec::new();
-    slots.look();
+    slots.begin_scan();
     for index in 0..nvml.device_count()? {
         let named = nvml.device_by_index(index).and_then(|device| {
             let slices = if is_cut(&device) { Some(slices(&device)?) } else { None };
@@ -276,17 +276,17 @@ fn devices<'a>(nvml: &'a Nvml, slots: &mut Slots, notes: &mut Vec<String>) -> Re
         let (board, device, slices, state) = match named {
             Ok(named) => named,
             Err(error) => {
-                slots.is_silent(index, if matches!(error, NvmlError::GpuLost) { Read::Lost } else { Read::Failed });
+                slots.mark_unresponsive(index, if matches!(error, NvmlError::GpuLost) { SlotReading::Lost } else { SlotReading::Failed });
                 notes.push(format!("GPU at index {index}: {error}"));
                 continue;
             }
         };
         if let Some(why) = state.and_then(joins_no_fabric) {
-            slots.answers(index, &board, Read::Joining);
+            slots.mark_responsive(index, &board, SlotReading::Joining);
             notes.push(format!("{board}: {why}"));
             continue;
         }
-        slots.answers(index, &board, Read::There);
+        slots.mark_responsive(index, &board, SlotReading::There);
         match slices {
             None => found.push((board.clone(), board, device, None)),
             Some(slices) if slices.is_empty() => notes.push(format!("{board}: MIG is on, and it has no instances")),
@@ -295,13 +295,13 @@ fn devices<'a>(nvml: &'a Nvml, slots: &mut Slots, notes: &mut Vec<String>) -> Re
             }
         }
     }
-    let in_slot = |(uuid, board, device, whole): (String, String, Device<'a>, _)| Found {
-        slot: slots.of(&uuid, &board),
+    let in_slot = |(uuid, board, device, whole): (String, String, Device<'a>, _)| SlottedDevice {
+        slot: slots.assign(&uuid, &board),
         uuid,
         device,
         whole,
     };
-    let mut found: Vec<Found<'a>> = found.into_iter().map(in_slot).collect();
+    let mut found: Vec<SlottedDevice<'a>> = found.into_iter().map(in_slot).collect();
     found.sort_by_key(|found| found.slot);
     Ok(found)
 }
@@ -385,7 +385,7 @@ fn inventory(nvml: &Nvml, root: &Path, slots: &mut Slots) -> Result<Inventory, N
 }
 
 /// Minor numbers of a slice's files in /dev/nvidia-caps.
-fn capabilities(nvml: &Nvml, root: &Path, slice: &Found<'_>) -> Option<Vec<u32>> {
+fn capabilities(nvml: &Nvml, root: &Path, slice: &SlottedDevice<'_>) -> Option<Vec<u32>> {
     let (mut instance, mut compute) = (0, 0);
     let of_instance = nvml_sym(nvml.lib().nvmlDeviceGetGpuInstanceId.as_ref()).ok()?;
     let of_compute = nvml_sym(nvml.lib().nvmlDeviceGetComputeInstanceId.as_ref()).ok()?;
@@ -394,7 +394,7 @@ fn capabilities(nvml: &Nvml, root: &Path, slice: &Found<'_>) -> Option<Vec<u32>>
         nvml_try(of_instance(slice.device.handle(), &mut instance)).ok()?;
         nvml_try(of_compute(slice.device.handle(), &mut compute)).ok()?;
     }
-    caps::of_slice(root, slice.board().minor_number().ok()?, instance, compute)
+    caps::slice_minors(root, slice.board().minor_number().ok()?, instance, compute)
 }
 
 fn noted<T>(result: Result<T, NvmlError>, what: &str, notes: &mut Vec<String>) -> Option<T> {
@@ -430,9 +430,9 @@ mod tests {
     fn an_error_on_a_gpu_that_is_cut_is_told_of_each_slice() {
         let mut slots = Slots::default();
         for (uuid, board) in [("GPU-a", "GPU-a"), ("MIG-1", "GPU-b"), ("MIG-2", "GPU-b")] {
-            slots.of(uuid, board);
+            slots.assign(uuid, board);
         }
-        let heard = Heard::default();
+        let heard = EventSink::default();
         heard.health().slots = slots;
         heard.hear("GPU-b", 48);
         heard.hear("GPU-c", 48);
@@ -445,7 +445,7 @@ mod tests {
     fn a_gpu_that_vanishes_is_told_once_and_again_after_it_came_back() {
         let mut slots = Slots::default();
         for uuid in ["GPU-a", "GPU-b"] {
-            slots.of(uuid, uuid);
+            slots.assign(uuid, uuid);
         }
         let gpu = |slot: u32| Gpu {
             uuid: ["GPU-a", "GPU-b"][slot as usize].to_owned(),

@@ -11,7 +11,7 @@ use serde::Deserialize;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
-use super::backend::{BackendError, Failed, Fault, GpuBackend, HealthEvent};
+use super::backend::{BackendError, TestFailure, Fault, GpuBackend, HealthEvent};
 use super::machine::{Gpu, Host, Inventory, Topology};
 use super::vitals::{Load, Occupancy, Reading, Vitals};
 use super::{typical, xid};
@@ -116,13 +116,13 @@ struct State {
     lost: BTreeSet<usize>,
     events: VecDeque<HealthEvent>,
     /// By slot, of GPUs with a fault.
-    sick: BTreeMap<usize, Sick>,
+    sick: BTreeMap<usize, InjectedFaults>,
     hangs: bool,
 }
 
 /// What is wrong with a GPU, or on it.
 #[derive(Clone, Debug, Default)]
-struct Sick {
+struct InjectedFaults {
     vitals: Vitals,
     links_down: u32,
     occupancy: Occupancy,
@@ -175,7 +175,7 @@ impl SimBackend {
             return Err(VerbError::AlreadyLost { gpu: slot });
         }
         let (what, judgement) = match verb {
-            Verb::Xid { code, pid, .. } => (Fault::Xid { code: *code, pid: *pid }, xid::judge(*code)),
+            Verb::Xid { code, pid, .. } => (Fault::Xid { code: *code, pid: *pid }, xid::diagnose(*code)),
             Verb::Lost { .. } => (Fault::Lost, xid::LOST),
             Verb::Reset { .. } => {
                 state.sick.remove(&(slot as usize));
@@ -209,7 +209,7 @@ impl SimBackend {
         (0..self.gpus.len()).filter(|slot| !state.lost.contains(slot)).collect()
     }
 
-    fn sick(&self, slot: usize) -> Sick {
+    fn sick(&self, slot: usize) -> InjectedFaults {
         self.state().sick.get(&slot).cloned().unwrap_or_default()
     }
 
@@ -247,7 +247,7 @@ impl Verb {
     }
 }
 
-impl Sick {
+impl InjectedFaults {
     fn take(&mut self, fault: &Verb) {
         match fault {
             Verb::Ecc { errors, .. } => self.vitals.memory_errors += errors,
@@ -260,7 +260,7 @@ impl Sick {
             Verb::Links { down, .. } => self.links_down = *down,
             Verb::Fabric { .. } => self.vitals.off_fabric = true,
             Verb::Asks { reboot, .. } => {
-                self.vitals.asks = Some(if *reboot { xid::Step::Reboot } else { xid::Step::Reset });
+                self.vitals.asks = Some(if *reboot { xid::Remedy::Reboot } else { xid::Remedy::Reset });
             }
             Verb::Dirty { mib, pid, .. } => {
                 self.occupancy =
@@ -284,13 +284,13 @@ impl GpuBackend for SimBackend {
     }
 
     fn topology(&self) -> Result<Topology, BackendError> {
-        Ok(self.model.topology.of(&self.present()))
+        Ok(self.model.topology.subset(&self.present()))
     }
 
     fn vitals(&self) -> Result<Vec<Reading>, BackendError> {
         self.answers("condition of the GPUs")?;
         let reading = |slot: usize| {
-            let Sick { vitals, links_down, .. } = self.sick(slot);
+            let InjectedFaults { vitals, links_down, .. } = self.sick(slot);
             let nvlinks = self.nvlinks(slot).saturating_sub(links_down);
             Reading { gpu_uuid: self.gpus[slot].uuid.clone(), slot: slot as u32, vitals: Vitals { nvlinks, ..vitals } }
         };
@@ -307,7 +307,7 @@ impl GpuBackend for SimBackend {
         Ok(self.present().into_iter().map(on).collect())
     }
 
-    fn test(&self, gpus: &[String], _shim: &[OsString]) -> Result<Vec<Failed>, String> {
+    fn test(&self, gpus: &[String], _shim: &[OsString]) -> Result<Vec<TestFailure>, String> {
         let is_weak = |slot: &usize| self.sick(*slot).is_weak && gpus.contains(&self.gpus[*slot].uuid);
         let failed = |slot: usize| (self.gpus[slot].uuid.clone(), "its memory changes what is written".to_owned());
         Ok(self.present().into_iter().filter(is_weak).map(failed).collect())

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::xid::{self, Judgement};
+use super::xid::{self, Diagnosis};
 
 /// The result of reading one place of the driver's enumeration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Read {
+pub enum SlotReading {
     /// The GPU answers.
     There,
     /// The GPU has not joined the machine's NVLink fabric yet.
@@ -22,15 +22,15 @@ pub enum Read {
 /// next slot.
 #[derive(Clone, Debug, Default)]
 pub struct Slots {
-    known: Vec<Known>,
+    known: Vec<KnownDevice>,
     /// Boards by their place in the driver's enumeration, which is fixed for as long as the driver is loaded.
     boards: BTreeMap<u32, String>,
     /// Results of the last reading, by board.
-    read: BTreeMap<String, Read>,
+    read: BTreeMap<String, SlotReading>,
 }
 
 #[derive(Clone, Debug)]
-struct Known {
+struct KnownDevice {
     uuid: String,
     /// UUID of the whole GPU.
     board: String,
@@ -38,18 +38,18 @@ struct Known {
 
 impl Slots {
     /// Starts a new reading.
-    pub fn look(&mut self) {
+    pub fn begin_scan(&mut self) {
         self.read.clear();
     }
 
     /// Records that the board at this place answers.
-    pub fn answers(&mut self, index: u32, board: &str, read: Read) {
+    pub fn mark_responsive(&mut self, index: u32, board: &str, read: SlotReading) {
         self.boards.insert(index, board.to_owned());
         self.read.insert(board.to_owned(), read);
     }
 
     /// Records that the board at this place does not answer. A board that never answered has no slots, and is ignored.
-    pub fn is_silent(&mut self, index: u32, read: Read) {
+    pub fn mark_unresponsive(&mut self, index: u32, read: SlotReading) {
         if let Some(board) = self.boards.get(&index) {
             self.read.insert(board.clone(), read);
         }
@@ -57,14 +57,14 @@ impl Slots {
 
     /// Whether some GPUs are still joining their fabric, and will appear later.
     pub fn is_joining(&self) -> bool {
-        self.read.values().any(|read| *read == Read::Joining)
+        self.read.values().any(|read| *read == SlotReading::Joining)
     }
 
     /// The slot of a GPU or slice on this board, a new one for a new UUID.
-    pub fn of(&mut self, uuid: &str, board: &str) -> u32 {
+    pub fn assign(&mut self, uuid: &str, board: &str) -> u32 {
         let known = self.known.iter().position(|known| known.uuid == uuid);
         let slot = known.unwrap_or_else(|| {
-            self.known.push(Known { uuid: uuid.to_owned(), board: board.to_owned() });
+            self.known.push(KnownDevice { uuid: uuid.to_owned(), board: board.to_owned() });
             self.known.len() - 1
         });
         slot as u32
@@ -78,32 +78,32 @@ impl Slots {
 
     /// Slot and UUID of each device whose board has left its fabric.
     pub fn joining(&self) -> impl Iterator<Item = (u32, &str)> {
-        let joins = move |board: &String| self.read.get(board) == Some(&Read::Joining);
+        let joins = move |board: &String| self.read.get(board) == Some(&SlotReading::Joining);
         let known = (0..).zip(&self.known).filter(move |(_, known)| joins(&known.board));
         known.map(|(slot, known)| (slot, known.uuid.as_str()))
     }
 
     /// Why the last reading found this slot empty; `None` = not known yet.
-    fn judge(&self, known: &Known) -> Option<Judgement> {
+    fn judge(&self, known: &KnownDevice) -> Option<Diagnosis> {
         match self.read.get(&known.board) {
-            Some(Read::Failed | Read::Joining) => None,
-            Some(Read::Lost) => Some(xid::LOST),
-            Some(Read::There) => Some(xid::RECUT),
+            Some(SlotReading::Failed | SlotReading::Joining) => None,
+            Some(SlotReading::Lost) => Some(xid::LOST),
+            Some(SlotReading::There) => Some(xid::MIG_RECONFIGURED),
             None => Some(xid::REMOVED),
         }
     }
 
     /// The state of every slot, with its UUID.
-    pub fn standing<'a>(
+    pub fn states<'a>(
         &'a self,
         is_found: impl Fn(u32) -> bool + 'a,
-    ) -> impl Iterator<Item = (u32, &'a str, Standing)> + 'a {
+    ) -> impl Iterator<Item = (u32, &'a str, SlotState)> + 'a {
         self.known.iter().enumerate().map(move |(slot, known)| {
             let slot = slot as u32;
             let standing = match self.judge(known) {
-                _ if is_found(slot) => Standing::There,
-                Some(why) => Standing::Gone(why),
-                None => Standing::Unread,
+                _ if is_found(slot) => SlotState::There,
+                Some(why) => SlotState::Gone(why),
+                None => SlotState::Unread,
             };
             (slot, known.uuid.as_str(), standing)
         })
@@ -111,11 +111,11 @@ impl Slots {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum SlotState {
     There,
     /// Not readable at present: the last known state stands.
     Unread,
-    Gone(Judgement),
+    Gone(Diagnosis),
 }
 
 #[cfg(test)]
@@ -125,29 +125,29 @@ mod tests {
     #[test]
     fn a_gpu_keeps_its_slot_when_another_vanishes() {
         let mut slots = Slots::default();
-        let all: Vec<u32> = ["a", "b", "c"].iter().map(|uuid| slots.of(uuid, uuid)).collect();
+        let all: Vec<u32> = ["a", "b", "c"].iter().map(|uuid| slots.assign(uuid, uuid)).collect();
         assert_eq!(all, [0, 1, 2]);
-        assert_eq!((slots.of("c", "c"), slots.of("d", "d")), (2, 3));
+        assert_eq!((slots.assign("c", "c"), slots.assign("d", "d")), (2, 3));
     }
 
     #[test]
     fn only_a_gpu_that_the_driver_calls_lost_is_off_the_bus() {
         let mut slots = Slots::default();
         for (index, board) in ["a", "b", "c", "d"].into_iter().enumerate() {
-            slots.answers(index as u32, board, Read::There);
-            slots.of(board, board);
+            slots.mark_responsive(index as u32, board, SlotReading::There);
+            slots.assign(board, board);
         }
-        slots.look();
-        slots.is_silent(0, Read::Failed);
-        slots.is_silent(1, Read::Lost);
+        slots.begin_scan();
+        slots.mark_unresponsive(0, SlotReading::Failed);
+        slots.mark_unresponsive(1, SlotReading::Lost);
         // The third was cut into slices; the driver does not list the fourth.
-        slots.answers(2, "c", Read::There);
-        assert_eq!(slots.of("c1", "c"), 4);
-        let standing: Vec<Standing> = slots.standing(|slot| slot == 4).map(|(_, _, standing)| standing).collect();
-        let gone = Standing::Gone;
+        slots.mark_responsive(2, "c", SlotReading::There);
+        assert_eq!(slots.assign("c1", "c"), 4);
+        let standing: Vec<SlotState> = slots.states(|slot| slot == 4).map(|(_, _, standing)| standing).collect();
+        let gone = SlotState::Gone;
         assert_eq!(
             standing,
-            [Standing::Unread, gone(xid::LOST), gone(xid::RECUT), gone(xid::REMOVED), Standing::There]
+            [SlotState::Unread, gone(xid::LOST), gone(xid::MIG_RECONFIGURED), gone(xid::REMOVED), SlotState::There]
         );
     }
 }

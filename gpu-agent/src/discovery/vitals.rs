@@ -8,7 +8,7 @@ use nvml_wrapper::structs::device::FieldId;
 use nvml_wrapper::sys_exports::field_id::NVML_FI_DEV_GET_GPU_RECOVERY_ACTION;
 use nvml_wrapper::{Device, Nvml};
 
-use super::xid::Step;
+use super::xid::Remedy;
 
 /// How much a GPU is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct Vitals {
     /// It has left the machine's NVLink fabric.
     pub off_fabric: bool,
     /// What the driver itself asks for.
-    pub asks: Option<Step>,
+    pub asks: Option<Remedy>,
     pub load: Load,
     /// Of the whole GPU; `None` = not told.
     pub power_mw: Option<u32>,
@@ -110,13 +110,13 @@ fn recovery(device: &Device<'_>) -> Option<u64> {
     }
 }
 
-fn step_of(action: u64) -> Option<Step> {
+fn step_of(action: u64) -> Option<Remedy> {
     match action {
         0 => None,
         // Some of these want the jobs on linked GPUs to end first: an operator sees that by the refusal.
-        1 | 3 | 4 => Some(Step::Reset),
+        1 | 3 | 4 => Some(Remedy::Reset),
         // 2, and what later drivers may ask for.
-        _ => Some(Step::Reboot),
+        _ => Some(Remedy::Reboot),
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
     fn what_a_later_driver_asks_for_is_not_passed_over() {
         assert_eq!(
             [0, 1, 2, 4, 7].map(step_of),
-            [None, Some(Step::Reset), Some(Step::Reboot), Some(Step::Reset), Some(Step::Reboot)]
+            [None, Some(Remedy::Reset), Some(Remedy::Reboot), Some(Remedy::Reset), Some(Remedy::Reboot)]
         );
     }
 }

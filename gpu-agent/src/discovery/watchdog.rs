@@ -10,31 +10,31 @@ use std::time::Duration;
 use super::backend::BackendError;
 
 /// Callers that may wait for the thread: inventory, topology, processes, and one spare.
-const PLACES: usize = 4;
+const MAX_WAITING_CALLS: usize = 4;
 
 type Work<T> = Box<dyn FnOnce(&mut T) + Send>;
 
 /// A handle to the thread that owns a `T`. The thread ends when the handle is dropped and its last call returns.
-pub struct Guarded<T> {
+pub struct Watchdog<T> {
     work: SyncSender<Work<T>>,
     limit: Duration,
 }
 
-impl<T: 'static> Guarded<T> {
+impl<T: 'static> Watchdog<T> {
     /// Starts the thread. `make` runs on it, so that a `T` that blocks while it opens is guarded too.
     pub fn start(
         name: &str,
         limit: Duration,
         make: impl FnOnce() -> T + Send + 'static,
-    ) -> std::io::Result<Guarded<T>> {
-        let (work, inbox) = mpsc::sync_channel::<Work<T>>(PLACES);
+    ) -> std::io::Result<Watchdog<T>> {
+        let (work, inbox) = mpsc::sync_channel::<Work<T>>(MAX_WAITING_CALLS);
         thread::Builder::new().name(name.to_owned()).spawn(move || {
             let mut owned = make();
             while let Ok(work) = inbox.recv() {
                 work(&mut owned);
             }
         })?;
-        Ok(Guarded { work, limit })
+        Ok(Watchdog { work, limit })
     }
 
     /// Runs `f` on the thread and waits for its result, up to the limit.
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn a_call_that_hangs_is_given_up_and_the_next_one_answers() {
-        let guarded = Guarded::start("test", Duration::from_millis(500), || 7).unwrap();
+        let guarded = Watchdog::start("test", Duration::from_millis(500), || 7).unwrap();
         wait_until("it answers", || guarded.call("first", |n| *n) == Ok(7));
         let (release, held) = mpsc::channel::<()>();
         let hung = guarded.call("hung", move |_| held.recv().is_ok());
@@ -85,10 +85,10 @@ mod tests {
 
     #[test]
     fn while_a_call_hangs_few_wait_and_the_others_fail_at_once() {
-        let guarded = Guarded::start("test", Duration::from_millis(300), || ()).unwrap();
+        let guarded = Watchdog::start("test", Duration::from_millis(300), || ()).unwrap();
         let (_release, held) = mpsc::channel::<()>();
         assert!(guarded.call("hung", move |_| held.recv().is_ok()).is_err());
-        let refused = (0..PLACES + 2).map(|_| {
+        let refused = (0..MAX_WAITING_CALLS + 2).map(|_| {
             let start = std::time::Instant::now();
             assert!(guarded.call("behind", |_| ()).is_err());
             start.elapsed() < Duration::from_millis(300)
@@ -98,7 +98,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_died_is_an_error() {
-        let guarded = Guarded::start("test", Duration::from_secs(60), || ()).unwrap();
+        let guarded = Watchdog::start("test", Duration::from_secs(60), || ()).unwrap();
         let died = guarded.call("dies", |_| panic!("planted"));
         assert!(matches!(died, Err(BackendError::Call { call: "dies", .. })), "{died:?}");
     }

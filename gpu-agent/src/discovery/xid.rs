@@ -51,7 +51,7 @@ const ALL: [Action; 10] = [
 impl Actions {
     pub const NONE: Actions = Actions(0);
 
-    pub fn of(actions: &[Action]) -> Actions {
+    pub fn from_slice(actions: &[Action]) -> Actions {
         Actions(actions.iter().fold(0, |bits, action| bits | 1 << *action as u16))
     }
 
@@ -76,67 +76,67 @@ impl Serialize for Actions {
 
 /// The meaning of an error, and the actions that follow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Judgement {
+pub struct Diagnosis {
     pub meaning: &'static str,
     pub actions: Actions,
 }
 
 /// What an operator does about a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum Remedy {
     Reset,
     Reboot,
     Repair,
 }
 
-impl Judgement {
+impl Diagnosis {
     /// The step that may cure the GPU; `None` = it needs none.
-    pub fn step(self) -> Option<Step> {
+    pub fn remedy(self) -> Option<Remedy> {
         let names = |actions: &[Action]| actions.iter().any(|action| self.actions.contains(*action));
         match () {
-            () if names(&[Action::Human]) => Some(Step::Repair),
-            () if names(&[Action::RebootNode]) => Some(Step::Reboot),
-            () if names(&[Action::ResetGpu, Action::ResetGpuWhenIdle, Action::DrainGpuWhenIdle]) => Some(Step::Reset),
+            () if names(&[Action::Human]) => Some(Remedy::Repair),
+            () if names(&[Action::RebootNode]) => Some(Remedy::Reboot),
+            () if names(&[Action::ResetGpu, Action::ResetGpuWhenIdle, Action::DrainGpuWhenIdle]) => Some(Remedy::Reset),
             () => None,
         }
     }
 }
 
-impl Step {
+impl Remedy {
     /// As a clause. `gpu`: its UUID.
-    pub fn told(self, gpu: &str) -> String {
+    pub fn instruction(self, gpu: &str) -> String {
         match self {
             // The driver resets whole GPUs alone.
-            Step::Reset if gpu.starts_with("MIG-") => "reset its whole GPU: nvidia-smi -r".to_owned(),
-            Step::Reset => format!("reset it: nvidia-smi -r -i {gpu}"),
-            Step::Reboot => "reboot the machine".to_owned(),
-            Step::Repair => "look at its seat, power and cooling; if they are fine, have it replaced (RMA)".to_owned(),
+            Remedy::Reset if gpu.starts_with("MIG-") => "reset its whole GPU: nvidia-smi -r".to_owned(),
+            Remedy::Reset => format!("reset it: nvidia-smi -r -i {gpu}"),
+            Remedy::Reboot => "reboot the machine".to_owned(),
+            Remedy::Repair => "look at its seat, power and cooling; if they are fine, have it replaced (RMA)".to_owned(),
         }
     }
 }
 
 /// The GPU's counter of such errors has grown.
-pub const MEMORY: Judgement = Judgement {
+pub const MEMORY: Diagnosis = Diagnosis {
     meaning: "memory errors that could not be corrected",
     actions: Actions(1 << Action::Requeue as u16 | 1 << Action::DrainGpu as u16 | 1 << Action::ResetGpu as u16),
 };
 
 /// The driver found a bad part of the memory, and no spare one to take its place.
-pub const WORN: Judgement = Judgement {
+pub const REMAP_FAILED: Diagnosis = Diagnosis {
     meaning: "no spare memory is left for a bad part",
     actions: Actions(1 << Action::DrainGpu as u16 | 1 << Action::Human as u16),
 };
 
 /// The driver reports the GPU as lost. Judged like XID 79, without waiting for that event.
-pub const LOST: Judgement = Judgement { meaning: "GPU lost", actions: GONE };
+pub const LOST: Diagnosis = Diagnosis { meaning: "GPU lost", actions: GONE };
 
 /// The GPU was cut into slices, or its slices were joined again: the old device is gone, but the rest of the machine is
 /// healthy.
-pub const RECUT: Judgement =
-    Judgement { meaning: "the GPU was cut anew: restart the agent to register its parts", actions: ENDED };
+pub const MIG_RECONFIGURED: Diagnosis =
+    Diagnosis { meaning: "the GPU was cut anew: restart the agent to register its parts", actions: ENDED };
 
 /// The driver does not list the GPU, for example because it was given to a virtual machine.
-pub const REMOVED: Judgement = Judgement { meaning: "the driver does not list this GPU any more", actions: ENDED };
+pub const REMOVED: Diagnosis = Diagnosis { meaning: "the driver does not list this GPU any more", actions: ENDED };
 
 const ENDED: Actions = Actions(1 << Action::Requeue as u16);
 
@@ -144,7 +144,7 @@ const GONE: Actions =
     Actions(1 << Action::RequeueAll as u16 | 1 << Action::DrainGpu as u16 | 1 << Action::RebootNode as u16);
 
 /// The judgement of one XID. An unknown number leads to no action, and is only logged.
-pub fn judge(xid: u32) -> Judgement {
+pub fn diagnose(xid: u32) -> Diagnosis {
     use Action::{
         AskDriver, DrainGpu, DrainGpuWhenIdle, FailJob, Human, Requeue, RequeueAll, ResetGpu, ResetGpuWhenIdle,
     };
@@ -165,7 +165,7 @@ pub fn judge(xid: u32) -> Judgement {
         95 => ("uncontained memory error", &[RequeueAll, DrainGpu, ResetGpu]),
         74 | 144..=150 | 155 => ("NVLink error", &[RequeueAll, DrainGpu, ResetGpu]),
         119 | 120 => ("GPU system processor does not answer", &[Requeue, DrainGpu, ResetGpu]),
-        79 => return Judgement { meaning: "GPU fell off the bus", actions: GONE },
+        79 => return Diagnosis { meaning: "GPU fell off the bus", actions: GONE },
         54 => ("auxiliary power not connected", &[DrainGpu, Human]),
         121 => ("chip-to-chip link error corrected", &[]),
         151 | 159 | 167 | 168 => ("key, interconnect, PCIe or memory fault", &[DrainGpu, Human]),
@@ -175,36 +175,36 @@ pub fn judge(xid: u32) -> Judgement {
         157 | 161 => ("resource or channel retirement failed", &[DrainGpu, Human]),
         _ => ("unknown", &[]),
     };
-    Judgement { meaning, actions: Actions::of(actions) }
+    Diagnosis { meaning, actions: Actions::from_slice(actions) }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Action, Actions, MEMORY, Step, WORN, judge};
+    use super::{Action, Actions, MEMORY, Remedy, REMAP_FAILED, diagnose};
 
     #[test]
     fn a_gpu_off_the_bus_waits_for_a_reboot() {
-        let actions = judge(79).actions;
+        let actions = diagnose(79).actions;
         assert_eq!(actions.iter().collect::<Vec<_>>(), [Action::RequeueAll, Action::DrainGpu, Action::RebootNode]);
         assert_eq!(serde_json::to_string(&actions).unwrap(), r#"["requeue_all","drain_gpu","reboot_node"]"#);
     }
 
     #[test]
     fn an_operator_is_told_the_step_that_may_help() {
-        let step = |xid| judge(xid).step();
+        let step = |xid| diagnose(xid).remedy();
         assert_eq!(
             [48, 63, 79, 54, 31].map(step),
-            [Some(Step::Reset), Some(Step::Reset), Some(Step::Reboot), Some(Step::Repair), None]
+            [Some(Remedy::Reset), Some(Remedy::Reset), Some(Remedy::Reboot), Some(Remedy::Repair), None]
         );
-        assert_eq!((MEMORY.step(), WORN.step()), (Some(Step::Reset), Some(Step::Repair)));
-        assert_eq!(Step::Reset.told("GPU-1"), "reset it: nvidia-smi -r -i GPU-1");
-        assert!(!Step::Reset.told("MIG-1").contains("MIG-1"));
+        assert_eq!((MEMORY.remedy(), REMAP_FAILED.remedy()), (Some(Remedy::Reset), Some(Remedy::Repair)));
+        assert_eq!(Remedy::Reset.instruction("GPU-1"), "reset it: nvidia-smi -r -i GPU-1");
+        assert!(!Remedy::Reset.instruction("MIG-1").contains("MIG-1"));
     }
 
     #[test]
     fn a_programs_own_fault_never_touches_the_gpu() {
         for xid in [11, 13, 25, 31, 32, 69, 80] {
-            assert_eq!(judge(xid).actions, Actions::of(&[Action::FailJob]), "{xid}");
+            assert_eq!(diagnose(xid).actions, Actions::from_slice(&[Action::FailJob]), "{xid}");
         }
     }
 
@@ -212,16 +212,16 @@ mod tests {
     #[test]
     fn every_number_has_one_consistent_judgement() {
         for xid in 0..=300 {
-            let actions = judge(xid).actions;
+            let actions = diagnose(xid).actions;
             let excused = actions.contains(Action::Requeue) || actions.contains(Action::RequeueAll);
             assert!(!(actions.contains(Action::FailJob) && excused), "{xid}");
             if actions.contains(Action::DrainGpu) {
-                assert!(judge(xid).step().is_some(), "{xid}");
+                assert!(diagnose(xid).remedy().is_some(), "{xid}");
             }
             assert_eq!(actions.is_empty(), actions.iter().next().is_none());
         }
-        assert!(judge(9_999).actions.is_empty());
-        assert_eq!(judge(95).actions, Actions::of(&[Action::RequeueAll, Action::DrainGpu, Action::ResetGpu]));
-        assert_eq!(judge(63).actions, Actions::of(&[Action::ResetGpuWhenIdle]));
+        assert!(diagnose(9_999).actions.is_empty());
+        assert_eq!(diagnose(95).actions, Actions::from_slice(&[Action::RequeueAll, Action::DrainGpu, Action::ResetGpu]));
+        assert_eq!(diagnose(63).actions, Actions::from_slice(&[Action::ResetGpuWhenIdle]));
     }
 }

@@ -11,15 +11,15 @@ use std::path::Path;
 use rustix::fs::{Access, StatVfsMountFlags, access, fstatvfs};
 use rustix::io::{FdFlags, fcntl_setfd};
 
-use super::record::{Attached, Sink};
+use super::record::{Attachments, Sink};
 use super::sinks::hand_over;
 
 /// Bytes of a script in which the kernel looks for its interpreter.
-const FIRST_LINE: usize = 256;
+const MAX_SHEBANG_BYTES: usize = 256;
 
 /// Opens the script, if there is one. Call it before the rank takes on the rights of its user, who may be barred from a
 /// directory above it.
-pub fn open(attached: &Attached) -> io::Result<Option<File>> {
+pub fn open(attached: &Attachments) -> io::Result<Option<File>> {
     if attached.script.as_os_str().is_empty() { Ok(None) } else { File::open(&attached.script).map(Some) }
 }
 
@@ -39,7 +39,7 @@ pub fn program(script: Option<&File>, path: &CStr) -> CString {
 /// What the kernel would execute for a script, if its file system allows no programs (`noexec`). `argv`: of the script itself.
 pub fn by_interpreter(script: &File, program: &CStr, argv: &[CString]) -> Option<Vec<CString>> {
     fstatvfs(script).ok().filter(|disk| disk.f_flag.contains(StatVfsMountFlags::NOEXEC))?;
-    let mut start = [0; FIRST_LINE];
+    let mut start = [0; MAX_SHEBANG_BYTES];
     let length = script.read_at(&mut start, 0).ok()?;
     let line = start[..length].split(|byte| *byte == b'\n').next()?;
     let named = line.strip_prefix(b"#!").unwrap_or(b"/bin/sh").trim_ascii();
@@ -58,8 +58,8 @@ pub struct Sinks {
 impl Sinks {
     /// Opens them with the rights that the process has, and hands them over to the shim. The log says where the output goes; what
     /// can't be opened leaves it there.
-    pub fn open(attached: &Attached, way: &OwnedFd, node: &str) -> Self {
-        let Attached { script: _, stdout, stderr } = attached;
+    pub fn open(attached: &Attachments, way: &OwnedFd, node: &str) -> Self {
+        let Attachments { script: _, stdout, stderr } = attached;
         let is_one = stdout == stderr;
         let out = stdout.as_ref().and_then(|sink| opened(sink, way, if is_one { "output" } else { "stdout" }, node));
         let err = match is_one {

@@ -15,12 +15,12 @@ use planted::{Bug, planted};
 use rustix::thread::clock_nanosleep_absolute;
 
 use super::contain;
-use super::control::Control;
+use super::control::ControlPage;
 use super::record::Containment;
 use crate::clock::{self, boot_ms};
 
 /// How long the first thread has to act by itself. Even twice this is well within the 2 s that the leader adds to a lease.
-const LATE_MS: u64 = 250;
+const WATCHDOG_DELAY_MS: u64 = 250;
 const STACK_BYTES: usize = 256 << 10;
 
 /// A rank's deadline, as both threads see it. Clones share it.
@@ -28,18 +28,18 @@ const STACK_BYTES: usize = 256 << 10;
 pub struct Deadline(Arc<Shared>);
 
 struct Shared {
-    control: Arc<Control>,
+    control: Arc<ControlPage>,
     /// The latest deadline that arrived by a signal ([`super::told`]).
     told: AtomicU64,
     is_enforced: AtomicBool,
 }
 
 impl Deadline {
-    pub fn of(control: Arc<Control>) -> Self {
+    pub fn from_control(control: Arc<ControlPage>) -> Self {
         Self(Arc::new(Shared { control, told: AtomicU64::new(0), is_enforced: AtomicBool::new(false) }))
     }
 
-    pub fn tell(&self, deadline: u64) {
+    pub fn extend(&self, deadline: u64) {
         self.0.told.fetch_max(deadline, Ordering::AcqRel);
     }
 
@@ -68,10 +68,10 @@ impl Deadline {
         }
         let deadline = self.clone();
         let enforce = move || {
-            let due = || deadline.at().saturating_add(LATE_MS);
+            let due = || deadline.at().saturating_add(WATCHDOG_DELAY_MS);
             let mut at = due();
             while boot_ms() < at {
-                let _ = clock_nanosleep_absolute(clock::of_sleeps(), &clock::timespec(at));
+                let _ = clock_nanosleep_absolute(clock::sleep_clock(), &clock::timespec(at));
                 at = due();
             }
             deadline.0.is_enforced.store(true, Ordering::SeqCst);
@@ -99,7 +99,7 @@ impl Alarm {
         event.sigev_signo = libc::SIGCONT;
         let mut timer: libc::timer_t = null_mut();
         // SAFETY: both pointers are valid for the call.
-        Errno::result(unsafe { libc::timer_create(clock::of_sleeps() as libc::clockid_t, &mut event, &mut timer) })?;
+        Errno::result(unsafe { libc::timer_create(clock::sleep_clock() as libc::clockid_t, &mut event, &mut timer) })?;
         Ok(Self { timer, set_for: None })
     }
 
@@ -108,7 +108,7 @@ impl Alarm {
         if self.set_for.replace(wake) == Some(wake) {
             return;
         }
-        let at = clock::timespec(wake.saturating_add(LATE_MS));
+        let at = clock::timespec(wake.saturating_add(WATCHDOG_DELAY_MS));
         // SAFETY: all zeros are a valid itimerspec, without an interval.
         let mut once: libc::itimerspec = unsafe { std::mem::zeroed() };
         once.it_value.tv_sec = at.tv_sec as _;

@@ -12,15 +12,15 @@ use nix::errno::Errno;
 use rustix::fs::{Access, StatVfsMountFlags, access, statvfs};
 
 /// How many bytes of a script's first line the kernel reads.
-const LINE: u64 = 256;
+const MAX_SHEBANG_BYTES: u64 = 256;
 /// Commands that exist only inside a shell.
-const OF_THE_SHELL: [&str; 25] = [
+const SHELL_BUILTINS: [&str; 25] = [
     ".", "alias", "bg", "cd", "declare", "eval", "exec", "export", "for", "function", "if", "let", "local", "module",
     "popd", "pushd", "read", "set", "shopt", "source", "trap", "ulimit", "umask", "unset", "while",
 ];
 
 /// `None` = nothing to add to the kernel's own message.
-pub fn why(argv: &[String], errno: Errno, node: &str) -> Option<String> {
+pub fn explain(argv: &[String], errno: Errno, node: &str) -> Option<String> {
     let program = argv.first()?;
     let Some(path) = find(program) else {
         let is_hidden = errno == Errno::EACCES && program.contains('/');
@@ -33,7 +33,7 @@ pub fn why(argv: &[String], errno: Errno, node: &str) -> Option<String> {
     }
     let line = first_line(&path);
     let interpreter = line.as_deref().and_then(interpreter);
-    if line.as_deref().is_some_and(ends_in_return) {
+    if line.as_deref().is_some_and(has_crlf) {
         return refused(format!("its first line ends in a Windows line end; sed -i 's/\\r$//' {shown} mends it"));
     }
     match (errno, interpreter) {
@@ -57,16 +57,16 @@ pub fn why(argv: &[String], errno: Errno, node: &str) -> Option<String> {
 /// program whose name ends in a carriage return.
 pub fn names_no_program(program: &Path) -> bool {
     let Some(line) = first_line(program) else { return false };
-    ends_in_return(&line) && interpreter(&line).is_some_and(|named| named.ends_with("env"))
+    has_crlf(&line) && interpreter(&line).is_some_and(|named| named.ends_with("env"))
 }
 
 /// Whether this is the beginning of a line for a shell, and no program's name.
 pub fn is_no_program(word: &str) -> bool {
-    is_of_the_shell(word) || sets_variable(word)
+    is_shell_builtin(word) || sets_variable(word)
 }
 
-pub fn is_of_the_shell(program: &str) -> bool {
-    OF_THE_SHELL.contains(&program)
+pub fn is_shell_builtin(program: &str) -> bool {
+    SHELL_BUILTINS.contains(&program)
 }
 
 fn sets_variable(word: &str) -> bool {
@@ -94,8 +94,8 @@ pub fn find_in(program: &str, path: &OsStr, cwd: &Path) -> Option<PathBuf> {
 /// The first line without its line end, as far as the kernel reads it.
 pub fn first_line(path: &Path) -> Option<Vec<u8>> {
     let is_file = fs::metadata(path).is_ok_and(|meta| meta.is_file());
-    let mut start = Vec::with_capacity(LINE as usize);
-    File::open(path).ok().filter(|_| is_file)?.take(LINE).read_to_end(&mut start).ok()?;
+    let mut start = Vec::with_capacity(MAX_SHEBANG_BYTES as usize);
+    File::open(path).ok().filter(|_| is_file)?.take(MAX_SHEBANG_BYTES).read_to_end(&mut start).ok()?;
     start.split(|byte| *byte == b'\n').next().map(<[u8]>::to_vec)
 }
 
@@ -114,12 +114,12 @@ pub fn started_by_env(line: &[u8]) -> Option<String> {
 }
 
 /// Whether a script's first line has a Windows line end.
-pub fn ends_in_return(line: &[u8]) -> bool {
+pub fn has_crlf(line: &[u8]) -> bool {
     line.starts_with(b"#!") && line.ends_with(b"\r")
 }
 
 fn missing(program: &str, node: &str) -> Option<String> {
-    if is_of_the_shell(program) {
+    if is_shell_builtin(program) {
         return Some(format!(
             "{program} is a word of the shell, not a program: bash -c '{program} ... && COMMAND' runs both"
         ));

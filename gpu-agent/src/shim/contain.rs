@@ -15,20 +15,20 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getegid, geteuid};
 
 use super::inside::Container;
-use super::marked::kill_named;
+use super::marked::kill_marked;
 use super::record::{self, Containment, is_gone};
 use super::{groups, hidden, limits};
 use crate::kernel_text;
 
 /// How many times in a row to look for new descendants.
-const LOOKS: usize = 100;
+const MAX_SCANS: usize = 100;
 /// How long processes that a command has forked last may take to show what they are.
-const SETTLES: Duration = Duration::from_millis(500);
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Call before forking the process that will watch: that child becomes init of the new namespace. `container`: the rank's, if it has
 /// one.
-pub fn separate(containment: &Containment, container: Option<&Container>) -> io::Result<()> {
-    let has_user_namespace = container.map_or(Ok(false), Container::take_rights)?;
+pub fn unshare_namespaces(containment: &Containment, container: Option<&Container>) -> io::Result<()> {
+    let has_user_namespace = container.map_or(Ok(false), Container::enter_user_namespace)?;
     match containment {
         Containment::PidNamespace { user_namespace } => {
             let needs_one = *user_namespace && !has_user_namespace;
@@ -45,12 +45,12 @@ pub fn separate(containment: &Containment, container: Option<&Container>) -> io:
             }
             Ok(())
         }
-        Containment::Cgroup(path) => groups::make(path),
+        Containment::Cgroup(path) => groups::create(path),
         Containment::Weak => Ok(()),
     }
 }
 
-/// The rest of [`separate`], for a process that is init of a new PID namespace already.
+/// The rest of [`unshare_namespaces`], for a process that is init of a new PID namespace already.
 pub fn own_mounts() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS).map_err(|errno| no_namespace(errno, setting))
 }
@@ -87,7 +87,7 @@ fn no_namespace(errno: Errno, setting: impl Fn(&str) -> Option<u64>) -> io::Erro
 
 /// Runs in the watching process before the rank starts: makes it the parent of orphaned descendants, and mounts a /proc
 /// that shows its namespace. In a namespace that several ranks share, init has done the mount.
-pub fn settle(containment: &Containment) -> io::Result<()> {
+pub fn init_supervisor(containment: &Containment) -> io::Result<()> {
     match containment {
         Containment::PidNamespace { .. } if is_init(Pid::this()) => {
             let none: Option<&str> = None;
@@ -125,7 +125,7 @@ pub fn kill_all(containment: &Containment, group: Option<Pid>) -> Option<i32> {
     // Processes may be started during the search, so it is repeated until it finds none.
     let mut known = BTreeSet::new();
     let mut spared = None;
-    for _ in 0..LOOKS {
+    for _ in 0..MAX_SCANS {
         // What /proc does not list (`hidepid`) is still named as a child, once all above it are dead.
         let found = descendants(me.as_raw()).into_iter().chain(children(Path::new(record::PROC), me.as_raw()));
         let fresh: Vec<i32> = found.filter(|pid| known.insert(*pid)).collect();
@@ -160,7 +160,7 @@ pub fn children(proc: &Path, of: i32) -> Vec<i32> {
 }
 
 /// Removes the control group; call it after the last process is gone.
-pub fn dissolve(containment: &Containment) {
+pub fn remove_cgroup(containment: &Containment) {
     if let Containment::Cgroup(path) = containment {
         groups::remove(path);
     }
@@ -192,7 +192,7 @@ pub fn descendants(of: i32) -> Vec<i32> {
 
 /// A process that outlives its rank's command.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Left {
+pub struct LeftoverProcess {
     pub pid: i32,
     pub name: String,
     /// Its input is a pipe, as that of the `tee` in `exec > >(tee log)`: it ends by itself once it has passed on the rest.
@@ -201,7 +201,7 @@ pub struct Left {
 
 /// The descendants of this process that are alive. Python's own helpers are left out: they end with their program, a
 /// moment later.
-pub fn left() -> Vec<Left> {
+pub fn leftover_processes() -> Vec<LeftoverProcess> {
     const HELPERS: [&str; 2] = ["resource_tracker", "forkserver"];
     let look = |pid: i32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
@@ -211,12 +211,12 @@ pub fn left() -> Vec<Left> {
         let reads_pipe = input.is_ok_and(|from| from.as_os_str().as_encoded_bytes().starts_with(b"pipe:"));
         // A zombie has no command line, and a process within an exec has none yet.
         let is_left = (reads_pipe || !line.is_empty()) && !HELPERS.iter().any(|helper| line.contains(helper));
-        is_left.then_some(Left { pid, name, reads_pipe })
+        is_left.then_some(LeftoverProcess { pid, name, reads_pipe })
     };
     let began = Instant::now();
     loop {
         let all = descendants(Pid::this().as_raw());
-        if began.elapsed() >= SETTLES || !all.iter().any(|pid| is_newborn(*pid)) {
+        if began.elapsed() >= SETTLE_TIMEOUT || !all.iter().any(|pid| is_newborn(*pid)) {
             return all.into_iter().filter_map(look).collect();
         }
         std::thread::sleep((began.elapsed() / 4).max(Duration::from_millis(1)));
@@ -226,8 +226,8 @@ pub fn left() -> Vec<Left> {
 /// Whether it is a fork that is at work, and has hardly run: it may not have its input and its program yet.
 fn is_newborn(pid: i32) -> bool {
     kernel_text::read(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
-        let ticks: u64 = record::fields(&stat).skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
-        record::is_fork(&stat) && matches!(record::fields(&stat).next(), Some("R" | "D")) && ticks < 2
+        let ticks: u64 = record::stat_fields(&stat).skip(11).take(2).filter_map(|ticks| ticks.parse::<u64>().ok()).sum();
+        record::is_fork(&stat) && matches!(record::stat_fields(&stat).next(), Some("R" | "D")) && ticks < 2
     })
 }
 
@@ -245,7 +245,7 @@ pub fn processes(proc: &str) -> io::Result<Vec<i32>> {
 
 fn parent(pid: i32) -> Option<i32> {
     let stat = kernel_text::read(format!("/proc/{pid}/stat")).ok()?;
-    record::fields(&stat).nth(1)?.parse().ok()
+    record::stat_fields(&stat).nth(1)?.parse().ok()
 }
 
 /// Why a rank does not count as dead yet.
@@ -265,7 +265,7 @@ pub enum Remains {
 /// all processes, and found none. Then the control groups that held the rank to its limits go, too.
 pub fn sweep(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> {
     kill_left(containment, rank_dir)?;
-    limits::dissolve(&record::groups(rank_dir));
+    limits::remove_cgroups(&record::groups(rank_dir));
     Ok(())
 }
 
@@ -277,20 +277,20 @@ fn kill_left(containment: &Containment, rank_dir: &Path) -> Result<(), Remains> 
             Ok(init) => init.kill().then_some(()).ok_or(Remains::Killed(init.number)),
             // No shared init: each rank's shim was init of its own namespace.
             Err(error) if is_gone(&error) => Ok(()),
-            Err(_) => kill_named(attempt),
+            Err(_) => kill_marked(attempt),
         },
         Containment::Cgroup(path) => {
             let empty = is_empty_group(path).unwrap_or(false);
             if empty {
-                dissolve(containment);
+                remove_cgroup(containment);
             } else {
                 let _ = fs::write(path.join("cgroup.kill"), "1");
             }
             // Login sessions, systemd and container runtimes move processes into groups of their own.
-            kill_named(attempt)?;
+            kill_marked(attempt)?;
             if empty { has_seen_all(rank_dir) } else { Err(Remains::Unknown) }
         }
-        Containment::Weak => kill_named(attempt).and_then(|()| has_seen_all(rank_dir)),
+        Containment::Weak => kill_marked(attempt).and_then(|()| has_seen_all(rank_dir)),
     }
 }
 
@@ -301,11 +301,11 @@ fn has_seen_all(rank_dir: &Path) -> Result<(), Remains> {
     if note.exists() {
         return Ok(());
     }
-    if hidden::are_some() {
+    if hidden::hides_processes() {
         return Err(Remains::Hidden);
     }
     // /proc may have begun to show all only during the search.
-    kill_named(rank_dir.parent().unwrap_or(rank_dir))?;
+    kill_marked(rank_dir.parent().unwrap_or(rank_dir))?;
     let _ = fs::write(note, "");
     Ok(())
 }

@@ -80,16 +80,16 @@ impl Stop {
 }
 
 /// A mapped control page.
-pub struct Control {
+pub struct ControlPage {
     page: NonNull<Page>,
 }
 
 // SAFETY: the page is only touched through atomics, and stays mapped until the drop.
-unsafe impl Send for Control {}
+unsafe impl Send for ControlPage {}
 // SAFETY: as above.
-unsafe impl Sync for Control {}
+unsafe impl Sync for ControlPage {}
 
-impl Control {
+impl ControlPage {
     /// Makes a new page with its first deadline (ms of CLOCK_BOOTTIME). Writes all its blocks, so that a full disk is
     /// an error here and not a SIGBUS later.
     pub fn create(path: &Path, deadline: u64, go: bool) -> io::Result<()> {
@@ -134,13 +134,13 @@ impl Control {
     }
 
     /// A process of the rank that its shim last tried to kill, and may not.
-    pub fn spared(&self) -> Option<i32> {
+    pub fn unkillable_pid(&self) -> Option<i32> {
         i32::try_from(self.page().spared.load(Ordering::Acquire)).ok().filter(|pid| *pid > 0)
     }
 
     /// Stores nothing if it stands there already: a store may wait for the disk.
-    pub fn set_spared(&self, pid: Option<i32>) {
-        if self.spared() != pid {
+    pub fn set_unkillable_pid(&self, pid: Option<i32>) {
+        if self.unkillable_pid() != pid {
             self.page().spared.store(pid.map_or(0, |pid| pid as u64), Ordering::Release);
         }
     }
@@ -159,7 +159,7 @@ impl Control {
         Stop::unpack(self.page().stop.load(Ordering::Acquire))
     }
 
-    pub fn ask_stop(&self, stop: Stop) {
+    pub fn request_stop(&self, stop: Stop) {
         self.page().stop.store(stop.pack(), Ordering::Release);
     }
 
@@ -227,7 +227,7 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlPage {
     fn drop(&mut self) {
         // SAFETY: mapped by `map` with the same length, and not used any more.
         let _ = unsafe { munmap(self.page.as_ptr().cast(), BYTES) };
@@ -242,14 +242,14 @@ mod tests {
     fn two_mappings_see_each_other_and_a_deadline_never_moves_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("control");
-        Control::create(&path, 100, false).unwrap();
-        let agent = Control::open(&path).unwrap();
-        let shim = Control::open(&path).unwrap();
+        ControlPage::create(&path, 100, false).unwrap();
+        let agent = ControlPage::open(&path).unwrap();
+        let shim = ControlPage::open(&path).unwrap();
         agent.extend(500);
         agent.extend(300);
         assert_eq!(shim.deadline(), 500);
         assert_eq!(shim.stop(), None);
-        agent.ask_stop(Stop { signal: 15, grace_ms: 5_000 });
+        agent.request_stop(Stop { signal: 15, grace_ms: 5_000 });
         assert_eq!(shim.stop(), Some(Stop { signal: 15, grace_ms: 5_000 }));
         assert_eq!(shim.limit(), None);
         for limit_ms in [0, 9_000] {
@@ -261,11 +261,11 @@ mod tests {
         assert!(shim.is_open());
         shim.set_phase(Phase::Started);
         assert_eq!(agent.phase(), Phase::Started);
-        assert!(agent.held().is_none() && !Control::holds(&path));
+        assert!(agent.held().is_none() && !ControlPage::holds(&path));
         shim.hold(b"how it ended");
         shim.hold(b"later");
         assert_eq!(agent.held().unwrap(), b"how it ended");
-        assert!(Control::holds(&path));
+        assert!(ControlPage::holds(&path));
     }
 
     #[test]
@@ -273,8 +273,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("control");
         std::fs::write(&path, b"short").unwrap();
-        assert!(Control::open(&path).is_err());
+        assert!(ControlPage::open(&path).is_err());
         std::fs::write(&path, [7; BYTES]).unwrap();
-        assert!(Control::open(&path).is_err());
+        assert!(ControlPage::open(&path).is_err());
     }
 }

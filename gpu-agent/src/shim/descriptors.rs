@@ -10,11 +10,11 @@ use std::sync::OnceLock;
 use nix::libc::{F_GETFD, F_SETFD, FD_CLOEXEC, fcntl};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-static BEFORE: OnceLock<u64> = OnceLock::new();
+static ORIGINAL_LIMIT: OnceLock<u64> = OnceLock::new();
 static INHERITED: OnceLock<Vec<RawFd>> = OnceLock::new();
 
 /// Keeps the files that this process has inherited from the programs that it starts, but for input, output and errors.
-pub fn keep_inherited() {
+pub fn set_cloexec_on_inherited() {
     let inherited = INHERITED.get_or_init(|| {
         let open = std::fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
         let open = open.filter_map(|file| file.file_name().to_str()?.parse().ok());
@@ -24,9 +24,9 @@ pub fn keep_inherited() {
     set_flags(inherited, FD_CLOEXEC);
 }
 
-/// Undoes [`keep_inherited`] and [`raise`], before this process becomes a new one of the same daemon.
+/// Undoes [`set_cloexec_on_inherited`] and [`raise`], before this process becomes a new one of the same daemon.
 pub fn restore() {
-    set(before());
+    set(original_limit());
     set_flags(INHERITED.get().map_or(&[], Vec::as_slice), 0);
 }
 
@@ -40,15 +40,15 @@ fn set_flags(files: &[RawFd], flags: i32) {
 /// Raises the soft limit of this process; call it once.
 pub fn raise() {
     let limit = getrlimit(Resource::Nofile);
-    BEFORE.get_or_init(|| limit.current.unwrap_or(0));
+    ORIGINAL_LIMIT.get_or_init(|| limit.current.unwrap_or(0));
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
         tracing::warn!(%error, limit = limit.current, "the limit of open files can't be raised");
     }
 }
 
 /// The soft limit before [`raise`]; 0 = not raised, or no limit.
-pub fn before() -> u64 {
-    BEFORE.get().copied().unwrap_or(0)
+pub fn original_limit() -> u64 {
+    ORIGINAL_LIMIT.get().copied().unwrap_or(0)
 }
 
 /// Sets the soft limit of a rank's process, where the hard limit allows it.

@@ -9,14 +9,14 @@ use std::path::Path;
 use nix::libc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::record::Closed;
+use super::record::DeniedDevices;
 
 /// Closes the devices to a group of v1.
-pub fn deny(group: &Path, closed: &[Closed]) -> io::Result<()> {
+pub fn deny(group: &Path, closed: &[DeniedDevices]) -> io::Result<()> {
     closed.iter().flat_map(lines).try_for_each(|line| fs::write(group.join("devices.deny"), line))
 }
 
-fn lines(closed: &Closed) -> Vec<String> {
+fn lines(closed: &DeniedDevices) -> Vec<String> {
     let major = closed.major;
     if closed.open.is_empty() && !closed.others_open {
         return vec![format!("c {major}:* rwm")];
@@ -25,7 +25,7 @@ fn lines(closed: &Closed) -> Vec<String> {
 }
 
 /// Closes the devices to a group of v2. The program goes with the group. Those of the groups above it stay in force.
-pub fn filter(group: &Path, closed: &[Closed]) -> io::Result<()> {
+pub fn filter(group: &Path, closed: &[DeniedDevices]) -> io::Result<()> {
     const PROG_ATTACH: libc::c_int = 8;
     const CGROUP_DEVICE: u32 = 6;
     const ALLOW_MULTI: u32 = 2;
@@ -43,14 +43,14 @@ pub fn filter(group: &Path, closed: &[Closed]) -> io::Result<()> {
     unsafe { bpf(PROG_ATTACH, &attach) }.map(drop)
 }
 
-fn load(program: &[Step]) -> io::Result<OwnedFd> {
+fn load(program: &[BpfInstruction]) -> io::Result<OwnedFd> {
     const PROG_LOAD: libc::c_int = 5;
     const OF_DEVICES: u32 = 15;
     #[repr(C)]
     struct Load {
         kind: u32,
         steps: u32,
-        program: *const Step,
+        program: *const BpfInstruction,
         license: *const libc::c_char,
         log: [u64; 2],
         kernel: u32,
@@ -86,7 +86,7 @@ unsafe fn bpf<T>(command: libc::c_int, what: &T) -> io::Result<i32> {
 /// The kernel's `struct bpf_insn`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(C)]
-struct Step {
+struct BpfInstruction {
     code: u8,
     /// The register that it changes or tests, and in the upper half the one that it reads.
     registers: u8,
@@ -102,9 +102,9 @@ const SKIP_UNLESS: u8 = 0x55;
 const EXIT: u8 = 0x95;
 
 /// Where the answer is: 0 = refused, 1 = permitted.
-const ANSWER: u8 = 0;
+const RESULT_REGISTER: u8 = 0;
 /// Points to three numbers: the kind of device with the kind of access above it, the major and the minor number.
-const ASKED: u8 = 1;
+const CONTEXT_REGISTER: u8 = 1;
 const KIND: u8 = 2;
 const MAJOR: u8 = 3;
 const MINOR: u8 = 4;
@@ -112,18 +112,18 @@ const MINOR: u8 = 4;
 const KINDS: i32 = 0xffff;
 const CHARACTER: i32 = 2;
 
-fn program(closed: &[Closed]) -> Vec<Step> {
-    let step = |code, register, value: i32, skip: usize| Step {
+fn program(closed: &[DeniedDevices]) -> Vec<BpfInstruction> {
+    let step = |code, register, value: i32, skip: usize| BpfInstruction {
         code,
         registers: register,
         skip: i16::try_from(skip).unwrap_or(i16::MAX),
         value,
     };
-    let read = |to, offset| Step { code: LOAD, registers: ASKED << 4 | to, skip: offset, value: 0 };
-    let answer = |value| [step(SET, ANSWER, value, 0), step(EXIT, 0, 0, 0)];
+    let read = |to, offset| BpfInstruction { code: LOAD, registers: CONTEXT_REGISTER << 4 | to, skip: offset, value: 0 };
+    let answer = |value| [step(SET, RESULT_REGISTER, value, 0), step(EXIT, 0, 0, 0)];
     // Put together from its end, so that each step knows how far it is to the permission there.
-    let mut backwards: Vec<Step> = answer(1).into_iter().rev().collect();
-    let to_permission = |backwards: &Vec<Step>| backwards.len() - 2;
+    let mut backwards: Vec<BpfInstruction> = answer(1).into_iter().rev().collect();
+    let to_permission = |backwards: &Vec<BpfInstruction>| backwards.len() - 2;
     for closed in closed.iter().filter(|closed| closed.others_open) {
         let minors: Vec<u32> = closed.named().collect();
         for minor in &minors {
@@ -132,7 +132,7 @@ fn program(closed: &[Closed]) -> Vec<Step> {
         }
         backwards.push(step(SKIP_UNLESS, MAJOR, closed.major as i32, 3 * minors.len()));
     }
-    for Closed { major, open, .. } in closed.iter().filter(|closed| !closed.others_open) {
+    for DeniedDevices { major, open, .. } in closed.iter().filter(|closed| !closed.others_open) {
         backwards.extend(answer(0).into_iter().rev());
         for minor in open {
             backwards.push(step(SKIP_IF, MINOR, *minor as i32, to_permission(&backwards)));
@@ -150,18 +150,18 @@ fn program(closed: &[Closed]) -> Vec<Step> {
 mod tests {
     use super::*;
 
-    fn closed() -> [Closed; 4] {
-        let of = |major, open: &[u32]| Closed::but(major, open.to_vec(), vec![0, 1, 2, 7]);
-        [of(195, &[2, 255]), of(235, &[]), of(508, &[7]), Closed::some(226, vec![128, 129, 130], vec![129])]
+    fn closed() -> [DeniedDevices; 4] {
+        let of = |major, open: &[u32]| DeniedDevices::all_except(major, open.to_vec(), vec![0, 1, 2, 7]);
+        [of(195, &[2, 255]), of(235, &[]), of(508, &[7]), DeniedDevices::only(226, vec![128, 129, 130], vec![129])]
     }
 
     /// Runs the program as the kernel does.
-    fn permits(program: &[Step], kind: i32, major: i32, minor: i32) -> bool {
+    fn permits(program: &[BpfInstruction], kind: i32, major: i32, minor: i32) -> bool {
         const READ: i32 = 2 << 16;
         let asked = [kind | READ, major, minor];
         let (mut registers, mut at) = ([0; 5], 0);
         loop {
-            let Step { code, registers: named, skip, value } = program[at];
+            let BpfInstruction { code, registers: named, skip, value } = program[at];
             let register = &mut registers[usize::from(named & 15)];
             at += 1;
             match code {
@@ -171,7 +171,7 @@ mod tests {
                 SKIP_IF if *register == value => at += usize::try_from(skip).unwrap(),
                 SKIP_UNLESS if *register != value => at += usize::try_from(skip).unwrap(),
                 SKIP_IF | SKIP_UNLESS => {}
-                EXIT => return registers[usize::from(ANSWER)] == 1,
+                EXIT => return registers[usize::from(RESULT_REGISTER)] == 1,
                 other => panic!("{other:#x}"),
             }
         }
@@ -208,6 +208,6 @@ mod tests {
         assert_eq!(lines(&some), ["c 195:0 rwm", "c 195:1 rwm", "c 195:7 rwm"]);
         assert_eq!(lines(&all), ["c 235:* rwm"]);
         assert_eq!(lines(&by_name), ["c 226:128 rwm", "c 226:130 rwm"]);
-        assert_eq!(lines(&Closed::some(10, vec![200], Vec::new())), ["c 10:200 rwm"]);
+        assert_eq!(lines(&DeniedDevices::only(10, vec![200], Vec::new())), ["c 10:200 rwm"]);
     }
 }

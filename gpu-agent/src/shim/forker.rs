@@ -19,16 +19,16 @@ use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendFlag
 use serde::{Deserialize, Serialize};
 
 use super::contain;
-use super::order::{self, Order, node_fault, take_stdin};
+use super::order::{self, RankLaunch, node_fault, take_stdin};
 use super::record::{self, Containment, Spec};
 use super::title::Title;
-use crate::agent::look::Question;
+use crate::agent::look::PreflightRequest;
 use crate::clock;
 
 /// Its only argument. Its standard input is a socket of packets; it sends one when it is ready.
-pub const FORKER: &str = "--forker";
+pub const ZYGOTE_FLAG: &str = "--forker";
 /// Most bytes of a request: less than Linux lets a socket hold.
-pub const REQUEST: usize = 128 << 10;
+pub const MAX_REQUEST_BYTES: usize = 128 << 10;
 
 #[derive(Serialize, Deserialize)]
 pub enum Request {
@@ -36,7 +36,7 @@ pub enum Request {
     /// not wait any longer, and the rank's input if it has one.
     Shim { dir: PathBuf, gpus: String, spec: Box<Spec> },
     /// With it comes a socket for the answer, and for further questions. The process ends if a look takes so many seconds.
-    Look { question: Question, seconds: u32 },
+    Look { question: PreflightRequest, seconds: u32 },
 }
 
 impl Request {
@@ -56,21 +56,21 @@ type Files = [Option<OwnedFd>; 3];
 
 pub(super) fn main() -> io::Result<()> {
     let mut words: Vec<OsString> = std::env::args_os().collect();
-    let title = Title::of_self()?;
+    let title = Title::current()?;
     // Without this no other agent would know its shims.
     title.set(&words)?;
-    words.retain(|word| word != FORKER);
+    words.retain(|word| word != ZYGOTE_FLAG);
     // Its own PID namespace, if it may give a child another one and return to this.
     let namespace = File::open("/proc/self/ns/pid").ok().filter(|own| setns(own, CloneFlags::CLONE_NEWPID).is_ok());
     let socket = take_stdin()?;
     // One that was stopped would not notice the end of its agent. Forks don't inherit this.
     prctl::set_pdeathsig(Signal::SIGCONT)?;
     // Found once for all its forks.
-    clock::ahead_ms();
+    clock::boot_offset_ms();
     clock::boot_ms();
     on_child(SigHandler::SigIgn)?;
     send(&socket, b"ready", SendFlags::NOSIGNAL)?;
-    let mut packet = vec![0; REQUEST];
+    let mut packet = vec![0; MAX_REQUEST_BYTES];
     // A request that is not served drops its lock and its pipe, as a shim that dies does.
     while let (length @ 1.., files) = receive(&socket, &mut packet)? {
         let (is_plain, request) = (packet[0] != 0, &packet[1..length]);
@@ -128,14 +128,14 @@ fn serve(request: &[u8], files: Files, (title, words): (&Title, &[OsString]), is
             return question.serve(&agent.into(), seconds);
         }
         (Request::Shim { dir, gpus, spec }, [Some(lock), Some(told), input]) => {
-            (dir.clone(), gpus, Order { dir, lock, spec: *spec, input, container: None }, told)
+            (dir.clone(), gpus, RankLaunch { dir, lock, spec: *spec, input, container: None }, told)
         }
         _ => return Err(io::Error::other("a request without its files")),
     };
     let named = title.set(&[words, &[dir.into(), gpus.into()]].concat());
     match named.and_then(|()| if is_init { contain::own_mounts() } else { Ok(()) }) {
-        Ok(()) if is_init => order::watch_over(order, told, Path::new(record::PROC)),
-        Ok(()) => order::separate(order, told),
+        Ok(()) if is_init => order::supervise(order, told, Path::new(record::PROC)),
+        Ok(()) => order::fork_supervisor(order, told),
         Err(error) => order::record(&order.dir, node_fault("shim", &error)),
     }
 }

@@ -10,23 +10,23 @@ use nix::sys::time::TimeValLike;
 use nix::unistd::Pid;
 
 use super::contain::descendants;
-use super::record::{Group, Resource, Used};
+use super::record::{Group, Resource, ResourceUsage};
 use crate::clock::boot_ms;
 use crate::kernel_text;
 
 /// How fast a rank may fill its memory, in bytes a millisecond: decides how soon to look again.
-const FILLS: u64 = 4 << 20;
+const MAX_FILL_BYTES_PER_MS: u64 = 4 << 20;
 /// Shortest and longest time between two looks, in ms.
-const SOON: u64 = 100;
-const LATER: u64 = 10_000;
+const MIN_SAMPLE_INTERVAL_MS: u64 = 100;
+const MAX_SAMPLE_INTERVAL_MS: u64 = 10_000;
 /// The first look at a group, in ms. Further ones come after half the rank's age, so that a short one is seen at its work, too.
-const FIRST: u64 = 250;
+const FIRST_SAMPLE_DELAY_MS: u64 = 250;
 /// A look takes at most this part of the time: the kernel goes through all memory of large processes.
-const PART: u64 = 20;
+const DUTY_CYCLE_DIVISOR: u64 = 20;
 /// In v1 the kernel tells the most memory that a group had, and not whether the limit was reached.
-const NEARLY: u64 = 1 << 20;
+const LIMIT_MARGIN_BYTES: u64 = 1 << 20;
 
-pub struct Gauge {
+pub struct UsageTracker {
     /// In bytes; 0 = none.
     limit: u64,
     /// The group that counts the rank's memory.
@@ -39,7 +39,7 @@ pub struct Gauge {
     next_look: Option<u64>,
 }
 
-impl Gauge {
+impl UsageTracker {
     /// `held`: the groups that the rank enters.
     pub fn new(limit_mib: u64, held: &[Group]) -> Self {
         let limit = limit_mib.saturating_mul(1 << 20);
@@ -51,24 +51,24 @@ impl Gauge {
     }
 
     /// When to look again, in ms of CLOCK_BOOTTIME; `None` = there is nothing to see.
-    pub fn next_look(&self) -> Option<u64> {
+    pub fn next_sample(&self) -> Option<u64> {
         self.next_look
     }
 
-    /// Looks if it is time to. True = there [is news](Self::is_news).
-    pub fn look_if_due(&mut self) -> bool {
+    /// Looks if it is time to. True = there [is news](Self::newly_exceeded_limit).
+    pub fn sample_if_due(&mut self) -> bool {
         let now = boot_ms();
         if self.next_look.is_none_or(|at| now < at) {
             return false;
         }
         let in_use = self.look();
         let took = boot_ms().saturating_sub(now);
-        self.next_look = self.wait(in_use, now.saturating_sub(self.began)).map(|wait| now + wait.max(took * PART));
-        self.is_news()
+        self.next_look = self.wait(in_use, now.saturating_sub(self.began)).map(|wait| now + wait.max(took * DUTY_CYCLE_DIVISOR));
+        self.newly_exceeded_limit()
     }
 
     /// Whether the rank has needed more memory than it may have. True once.
-    pub fn is_news(&mut self) -> bool {
+    pub fn newly_exceeded_limit(&mut self) -> bool {
         self.is_over && !std::mem::replace(&mut self.is_told, true)
     }
 
@@ -95,19 +95,19 @@ impl Gauge {
     fn wait(&self, in_use: u64, age: u64) -> Option<u64> {
         match &self.group {
             // The kernel keeps the limit.
-            Some(_) => Some((age / 2).clamp(FIRST, LATER)),
+            Some(_) => Some((age / 2).clamp(FIRST_SAMPLE_DELAY_MS, MAX_SAMPLE_INTERVAL_MS)),
             None if self.limit == 0 => None,
-            None => Some((self.limit.saturating_sub(in_use) / FILLS).clamp(SOON, LATER)),
+            None => Some((self.limit.saturating_sub(in_use) / MAX_FILL_BYTES_PER_MS).clamp(MIN_SAMPLE_INTERVAL_MS, MAX_SAMPLE_INTERVAL_MS)),
         }
     }
 
     /// How many processes of the rank the kernel has killed for lack of memory; `None` = no group counts them.
-    pub fn killed(&self) -> Option<u64> {
+    pub fn oom_kills(&self) -> Option<u64> {
         killed(self.group.as_ref()?)
     }
 
     /// What the rank used, now that its processes have ended. Its group must still be there.
-    pub fn total(&mut self) -> Used {
+    pub fn total(&mut self) -> ResourceUsage {
         let (mut cpu_ms, mut largest) = (0, 0);
         if let Ok(ended) = getrusage(UsageWho::RUSAGE_CHILDREN) {
             let time = ended.user_time() + ended.system_time();
@@ -116,14 +116,14 @@ impl Gauge {
         }
         // The largest process may have come and gone between two looks. With the files that it mapped it can seem larger than
         // the whole group ever was.
-        let most = self.group.as_ref().and_then(most).unwrap_or(u64::MAX);
+        let most = self.group.as_ref().and_then(peak_bytes).unwrap_or(u64::MAX);
         // Otherwise a look would change nothing, and the kernel takes its time for one.
         if self.limit > 0 || most > largest {
             self.look();
         }
         let peak = self.peak.max(largest).min(most).max(if self.is_over { self.limit } else { 0 });
-        let oom_killed = self.is_over || self.killed().is_some_and(|killed| killed > 0);
-        Used { peak_mib: peak.div_ceil(1 << 20), cpu_ms, run_ms: 0, out_of_memory: self.is_over, oom_killed }
+        let oom_killed = self.is_over || self.oom_kills().is_some_and(|killed| killed > 0);
+        ResourceUsage { peak_mib: peak.div_ceil(1 << 20), cpu_ms, run_ms: 0, out_of_memory: self.is_over, oom_killed }
     }
 }
 
@@ -139,7 +139,7 @@ pub(super) fn in_use(group: &Group) -> u64 {
 }
 
 /// Most bytes that the group had at any time, with its part of the kernel's cache.
-pub(super) fn most(group: &Group) -> Option<u64> {
+pub(super) fn peak_bytes(group: &Group) -> Option<u64> {
     let file = if group.is_v2 { "memory.peak" } else { "memory.max_usage_in_bytes" };
     kernel_text::read(group.path.join(file)).ok()?.trim().parse().ok()
 }
@@ -152,7 +152,7 @@ fn killed(group: &Group) -> Option<u64> {
 fn is_starved(group: &Group, limit: u64) -> bool {
     let has_reached = || match group.is_v2 {
         true => number(group, "memory.events", "oom").is_some_and(|times| times > 0),
-        false => most(group).is_some_and(|most| most.saturating_add(NEARLY) >= limit),
+        false => peak_bytes(group).is_some_and(|most| most.saturating_add(LIMIT_MARGIN_BYTES) >= limit),
     };
     killed(group).is_some_and(|killed| killed > 0) && has_reached()
 }
@@ -237,7 +237,7 @@ mod tests {
             (v1(9 * MIB), false),
         ] {
             assert_eq!((in_use(&group), is_starved(&group, 64 * MIB)), (3 * MIB, starved), "{group:?}");
-            let mut gauge = Gauge::new(64, std::slice::from_ref(&group));
+            let mut gauge = UsageTracker::new(64, std::slice::from_ref(&group));
             assert_eq!(gauge.total().out_of_memory, starved);
             assert_eq!(gauge.total().oom_killed, killed(&group) == Some(1), "also where the machine was full");
             assert!(!starved || gauge.total().peak_mib >= 64, "it used all that it may");
@@ -247,21 +247,21 @@ mod tests {
     #[test]
     fn a_young_rank_is_looked_at_often() {
         let (_dir, group) = group(false, &[]);
-        let gauge = Gauge::new(0, &[group]);
-        assert_eq!(gauge.next_look(), Some(gauge.began + FIRST));
-        assert_eq!([FIRST, 4_000, 60_000].map(|age| gauge.wait(0, age)), [FIRST, 2_000, LATER].map(Some));
+        let gauge = UsageTracker::new(0, &[group]);
+        assert_eq!(gauge.next_sample(), Some(gauge.began + FIRST_SAMPLE_DELAY_MS));
+        assert_eq!([FIRST_SAMPLE_DELAY_MS, 4_000, 60_000].map(|age| gauge.wait(0, age)), [FIRST_SAMPLE_DELAY_MS, 2_000, MAX_SAMPLE_INTERVAL_MS].map(Some));
     }
 
     #[test]
     fn the_next_look_comes_before_the_memory_can_be_full() {
         let (_dir, group) = group(false, &[]);
-        let wait = |limit_mib, held: &[Group], in_use| Gauge::new(limit_mib, held).wait(in_use, 3_600_000);
+        let wait = |limit_mib, held: &[Group], in_use| UsageTracker::new(limit_mib, held).wait(in_use, 3_600_000);
         assert_eq!(wait(0, &[], 0), None);
-        assert_eq!(wait(64, &[], 0), Some(SOON));
+        assert_eq!(wait(64, &[], 0), Some(MIN_SAMPLE_INTERVAL_MS));
         assert_eq!(wait(16_384, &[], 8_192 * MIB), Some(2_048));
-        assert_eq!(wait(64, &[], 65 * MIB), Some(SOON));
+        assert_eq!(wait(64, &[], 65 * MIB), Some(MIN_SAMPLE_INTERVAL_MS));
         let counted = [group];
-        assert_eq!((wait(0, &counted, 0), wait(64, &counted, 64 * MIB)), (Some(LATER), Some(LATER)));
+        assert_eq!((wait(0, &counted, 0), wait(64, &counted, 64 * MIB)), (Some(MAX_SAMPLE_INTERVAL_MS), Some(MAX_SAMPLE_INTERVAL_MS)));
     }
 
     #[test]
@@ -275,9 +275,9 @@ mod tests {
     #[test]
     fn what_is_over_the_limit_is_told_once() {
         let (_dir, group) = group(true, &[("memory.events", "oom 1\noom_kill 1\n")]);
-        let mut gauge = Gauge::new(64, &[group]);
-        assert!(!gauge.is_news());
-        assert!(gauge.total().out_of_memory && gauge.is_news() && !gauge.is_news());
+        let mut gauge = UsageTracker::new(64, &[group]);
+        assert!(!gauge.newly_exceeded_limit());
+        assert!(gauge.total().out_of_memory && gauge.newly_exceeded_limit() && !gauge.newly_exceeded_limit());
     }
 
     #[test]

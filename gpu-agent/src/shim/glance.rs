@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use super::gauge::{in_use, kib, most};
+use super::gauge::{in_use, kib, peak_bytes};
 use super::record::{self, Group, PROC, Pid, Resource, TICK_MS};
 use crate::kernel_text;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Glance {
+pub struct UsageSample {
     pub bytes: u64,
     /// The most that it is known to have had: now, or in one of its living processes before.
     pub peak_bytes: u64,
@@ -18,14 +18,14 @@ pub struct Glance {
 }
 
 /// The processes of this machine at one moment: the children of each.
-pub struct Processes(BTreeMap<i32, Vec<i32>>);
+pub struct ProcessSnapshot(BTreeMap<i32, Vec<i32>>);
 
-impl Processes {
+impl ProcessSnapshot {
     pub fn now() -> Self {
         let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
         for entry in fs::read_dir(PROC).into_iter().flatten().flatten() {
             let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
-            if let Some(stat) = Stat::of(pid) {
+            if let Some(stat) = Stat::for_pid(pid) {
                 children.entry(stat.parent).or_default().push(pid);
             }
         }
@@ -43,15 +43,15 @@ impl Processes {
     }
 
     /// `None`: the rank has no shim, or no process yet.
-    pub fn of_rank(&self, dir: &Path) -> Option<Glance> {
+    pub fn sample_rank(&self, dir: &Path) -> Option<UsageSample> {
         let shim = Pid::read(dir).ok().filter(Pid::is_alive)?.number;
         let all = self.below(shim);
         if all.is_empty() {
             return None;
         }
         // Parents first: a child that is reaped meanwhile is missed this once, and never counted twice.
-        let reaped = Stat::of(shim)?.reaped_ticks;
-        let living: u64 = all.iter().filter_map(|pid| Stat::of(*pid)).map(|it| it.own_ticks + it.reaped_ticks).sum();
+        let reaped = Stat::for_pid(shim)?.reaped_ticks;
+        let living: u64 = all.iter().filter_map(|pid| Stat::for_pid(*pid)).map(|it| it.own_ticks + it.reaped_ticks).sum();
         let group = memory_group(dir);
         let (mut bytes, mut largest) = (group.as_ref().map_or(0, in_use), 0);
         for pid in &all {
@@ -65,9 +65,9 @@ impl Processes {
                 bytes += own.unwrap_or_else(|| kib(&status, ["RssAnon", "RssShmem"])) << 10;
             }
         }
-        let peak_bytes = largest.min(group.as_ref().and_then(most).unwrap_or(u64::MAX)).max(bytes);
+        let peak_bytes = largest.min(group.as_ref().and_then(peak_bytes).unwrap_or(u64::MAX)).max(bytes);
         let cpu_ms = ((reaped + living) * TICK_MS.unsigned_abs()).saturating_sub(record::earlier_cpu_ms(dir));
-        Some(Glance { bytes, peak_bytes, cpu_ms })
+        Some(UsageSample { bytes, peak_bytes, cpu_ms })
     }
 }
 
@@ -87,7 +87,7 @@ struct Stat {
 }
 
 impl Stat {
-    fn of(pid: i32) -> Option<Self> {
+    fn for_pid(pid: i32) -> Option<Self> {
         Self::read(&String::from_utf8_lossy(&fs::read(format!("{PROC}/{pid}/stat")).ok()?))
     }
 
@@ -113,16 +113,16 @@ mod tests {
 
     #[test]
     fn a_rank_is_all_below_its_shim_and_its_group_tells_its_memory() {
-        let processes = Processes([(1, vec![2, 9]), (2, vec![3, 4]), (4, vec![5]), (5, vec![2])].into());
+        let processes = ProcessSnapshot([(1, vec![2, 9]), (2, vec![3, 4]), (4, vec![5]), (5, vec![2])].into());
         assert_eq!(processes.below(2), [3, 4, 5]);
         let dir = tempfile::tempdir().unwrap();
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let processes = Processes::now();
-        let unstarted = processes.of_rank(dir.path());
-        Pid::of_self(Path::new(PROC)).unwrap().write(dir.path(), &["/nowhere".into(), dir.path().into()]).unwrap();
+        let processes = ProcessSnapshot::now();
+        let unstarted = processes.sample_rank(dir.path());
+        Pid::current(Path::new(PROC)).unwrap().write(dir.path(), &["/nowhere".into(), dir.path().into()]).unwrap();
         fs::write(dir.path().join("memory.current"), "9000\n").unwrap();
         fs::write(dir.path().join("memory.stat"), "anon 4096\nfile 3880\nshmem 1024\n").unwrap();
-        let counted = processes.of_rank(dir.path());
+        let counted = processes.sample_rank(dir.path());
         child.kill().unwrap();
         child.wait().unwrap();
         assert_eq!((unstarted, counted.map(|it| it.bytes)), (None, Some(5_120)));

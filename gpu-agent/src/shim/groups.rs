@@ -9,29 +9,29 @@ use std::time::Duration;
 use crate::kernel_text;
 
 /// A process that was reaped can still be leaving its group: how often, and how long each time, to wait for that.
-const LEAVES: usize = 10;
-const LEAVING: Duration = Duration::from_millis(1);
+const MAX_REMOVE_ATTEMPTS: usize = 10;
+const REMOVE_RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// A process's own groups, as directories.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Own {
+pub struct ProcessCgroups {
     pub v2: Option<PathBuf>,
     v1: BTreeMap<String, PathBuf>,
 }
 
-impl Own {
+impl ProcessCgroups {
     pub fn find() -> Self {
-        Self::of_process(Path::new("/proc/self"))
+        Self::for_process(Path::new("/proc/self"))
     }
 
     /// Those of the process with this directory in /proc, where this process finds them.
-    pub fn of_process(process: &Path) -> Self {
+    pub fn for_process(process: &Path) -> Self {
         let read = |path: &Path| kernel_text::read(path).unwrap_or_default();
-        Self::of(&read(&process.join("cgroup")), &read(Path::new("/proc/self/mountinfo")))
+        Self::from_proc_text(&read(&process.join("cgroup")), &read(Path::new("/proc/self/mountinfo")))
     }
 
     /// By the texts of these two files.
-    fn of(groups: &str, mounts: &str) -> Self {
+    fn from_proc_text(groups: &str, mounts: &str) -> Self {
         let mounts: Vec<Mount> = mounts.lines().filter_map(Mount::parse).collect();
         let mut own = Self::default();
         for (trees, group) in groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')) {
@@ -83,7 +83,7 @@ impl<'a> Mount<'a> {
 }
 
 /// Makes a group, unless it is there.
-pub fn make(path: &Path) -> io::Result<()> {
+pub fn create(path: &Path) -> io::Result<()> {
     fs::create_dir(path).or_else(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => Ok(()),
         _ => Err(error),
@@ -100,9 +100,9 @@ pub fn remove(path: &Path) {
             remove(&entry.path());
         }
     }
-    for _ in 0..LEAVES {
+    for _ in 0..MAX_REMOVE_ATTEMPTS {
         match fs::remove_dir(path) {
-            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => std::thread::sleep(LEAVING),
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => std::thread::sleep(REMOVE_RETRY_DELAY),
             _ => return,
         }
     }
@@ -112,8 +112,8 @@ pub fn remove(path: &Path) {
 mod tests {
     use super::*;
 
-    fn own(v2: Option<&str>, v1: &[(&str, &str)]) -> Own {
-        Own { v2: v2.map(PathBuf::from), v1: v1.iter().map(|(name, dir)| ((*name).to_owned(), dir.into())).collect() }
+    fn own(v2: Option<&str>, v1: &[(&str, &str)]) -> ProcessCgroups {
+        ProcessCgroups { v2: v2.map(PathBuf::from), v1: v1.iter().map(|(name, dir)| ((*name).to_owned(), dir.into())).collect() }
     }
 
     #[test]
@@ -121,7 +121,7 @@ mod tests {
         let unified = "29 23 0:26 / /sys/fs/cgroup rw,nosuid shared:4 - cgroup2 cgroup2 rw,nsdelegate\n";
         let service = "0::/system.slice/ares-agent.service\n";
         let dir = "/sys/fs/cgroup/system.slice/ares-agent.service";
-        assert_eq!(Own::of(service, unified), own(Some(dir), &[]));
+        assert_eq!(ProcessCgroups::from_proc_text(service, unified), own(Some(dir), &[]));
 
         let hybrid = "30 25 0:26 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw\n\
                       33 25 0:30 / /sys/fs/cgroup/cpu,cpuacct rw shared:15 - cgroup cgroup rw,cpu,cpuacct\n\
@@ -133,17 +133,17 @@ mod tests {
             ("cpuacct", "/sys/fs/cgroup/cpu,cpuacct"),
             ("memory", "/sys/fs/cgroup/memory/jobs/7"),
         ];
-        assert_eq!(Own::of(groups, hybrid), own(Some("/sys/fs/cgroup/unified"), &v1));
+        assert_eq!(ProcessCgroups::from_proc_text(groups, hybrid), own(Some("/sys/fs/cgroup/unified"), &v1));
     }
 
     #[test]
     fn a_container_shows_its_own_group_at_the_top_or_hides_it() {
         let mount =
             |root: &str| format!("36 35 0:31 {root} /sys/fs/cgroup/memory ro master:11 - cgroup cgroup rw,memory");
-        let found = |root: &str| Own::of("4:memory:/docker/1f0c\n", &mount(root)).v1("memory").map(Path::to_owned);
+        let found = |root: &str| ProcessCgroups::from_proc_text("4:memory:/docker/1f0c\n", &mount(root)).v1("memory").map(Path::to_owned);
         assert_eq!(found("/docker/1f0c"), Some("/sys/fs/cgroup/memory".into()));
         assert_eq!(found("/docker/77aa"), None, "that of another container");
         assert_eq!(found("/../.."), None);
-        assert_eq!(Own::of("", "no mounts"), Own::default());
+        assert_eq!(ProcessCgroups::from_proc_text("", "no mounts"), ProcessCgroups::default());
     }
 }

@@ -10,9 +10,9 @@ use super::record::PROC;
 use crate::kernel_text;
 
 /// True also if that can't be found out.
-pub fn are_some() -> bool {
+pub fn hides_processes() -> bool {
     let Ok(mounts) = kernel_text::read(format!("{PROC}/self/mounts")) else { return true };
-    let Some(Hiding { but_from }) = Hiding::of(&mounts) else { return false };
+    let Some(HidepidOptions { but_from }) = HidepidOptions::parse(&mounts) else { return false };
     let groups = getgroups().unwrap_or_default().into_iter().chain([getegid()]);
     let is_member = groups.map(|group| group.as_raw()).any(|group| Some(group) == but_from);
     let may_trace = capabilities(None).is_ok_and(|own| own.effective.contains(CapabilitySet::SYS_PTRACE));
@@ -21,14 +21,14 @@ pub fn are_some() -> bool {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Hiding {
+struct HidepidOptions {
     /// The group that sees all.
     but_from: Option<u32>,
 }
 
-impl Hiding {
+impl HidepidOptions {
     /// Of several mounts at one place the last counts.
-    fn of(mounts: &str) -> Option<Self> {
+    fn parse(mounts: &str) -> Option<Self> {
         let line = mounts.lines().rfind(|line| line.split(' ').nth(1) == Some(PROC))?;
         let options = line.split(' ').nth(3)?;
         let option = |name: &str| options.split(',').find_map(|option| option.strip_prefix(name));
@@ -47,13 +47,13 @@ mod tests {
     #[test]
     fn the_last_mount_of_proc_says_what_is_hidden() {
         let of = |options: &str| {
-            Hiding::of(&format!(
+            HidepidOptions::parse(&format!(
                 "proc /proc proc rw,hidepid=2 0 0\nproc /proc proc {options} 0 0\nx /proc/fs nfsd rw 0 0"
             ))
         };
         assert_eq!(of("rw,relatime"), None);
-        assert_eq!(of("rw,hidepid=invisible"), Some(Hiding { but_from: Some(0) }));
-        assert_eq!(of("rw,gid=26,hidepid=1"), Some(Hiding { but_from: Some(26) }));
-        assert_eq!(of("rw,gid=26,hidepid=ptraceable"), Some(Hiding { but_from: None }));
+        assert_eq!(of("rw,hidepid=invisible"), Some(HidepidOptions { but_from: Some(0) }));
+        assert_eq!(of("rw,gid=26,hidepid=1"), Some(HidepidOptions { but_from: Some(26) }));
+        assert_eq!(of("rw,gid=26,hidepid=ptraceable"), Some(HidepidOptions { but_from: None }));
     }
 }

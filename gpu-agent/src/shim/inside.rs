@@ -28,20 +28,20 @@ use rustix::thread::{
 };
 
 use super::place;
-use super::record::{Inside, PROC, Pid, Spec, User};
-pub(super) use crate::user_rights::with_rights_of;
+use super::record::{ContainerSpec, PROC, Pid, Spec, User};
+pub(super) use crate::user_rights::as_user;
 
 /// Shown in every container: a rank reaches the same devices as without one, and its limits hold for them.
 pub const DEVICES: &str = "/dev";
 /// Directories of which an image has its own. A job that is submitted from one of them starts in the image's.
-const OF_IMAGES: [&str; 12] =
+const IMAGE_DIRS: [&str; 12] =
     ["/", "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/proc", "/sbin", "/sys", "/usr", "/var"];
 /// Largest /etc/passwd of an image that is read.
-const PASSWD_BYTES: u64 = 16 << 20;
+const MAX_PASSWD_BYTES: u64 = 16 << 20;
 
 /// Whether the container has the image's directory there, whatever the job's is.
-pub fn is_of_images(dir: &Path) -> bool {
-    OF_IMAGES.iter().any(|known| dir == Path::new(known))
+pub fn is_image_dir(dir: &Path) -> bool {
+    IMAGE_DIRS.iter().any(|known| dir == Path::new(known))
 }
 
 /// The namespaces by which a process enters a container.
@@ -54,7 +54,7 @@ pub struct Container {
 }
 
 /// Shares the lock that keeps a holder, until the file is closed.
-pub fn share(lock: &Path) -> io::Result<File> {
+pub fn lock_shared(lock: &Path) -> io::Result<File> {
     let file = File::open(lock)?;
     flock(&file, FlockOperation::NonBlockingLockShared)?;
     Ok(file)
@@ -62,14 +62,14 @@ pub fn share(lock: &Path) -> io::Result<File> {
 
 /// Why a rank does not get into its container.
 #[derive(Debug)]
-pub struct Refused {
+pub struct EnterError {
     /// The job asks for what can't be shown; otherwise the machine is at fault.
     pub is_jobs: bool,
     pub what: String,
     pub error: io::Error,
 }
 
-impl Refused {
+impl EnterError {
     pub fn of_machine(error: impl Into<io::Error>) -> Self {
         Self { is_jobs: false, what: "entering the container".into(), error: error.into() }
     }
@@ -77,9 +77,9 @@ impl Refused {
 
 impl Container {
     /// That of a rank's container; `None` = it runs in none. To be called where the holder still has its number.
-    pub fn of(spec: &Spec) -> io::Result<Option<Self>> {
-        let kept = |inside: &Inside| {
-            let lock = share(&inside.lock)?;
+    pub fn from_spec(spec: &Spec) -> io::Result<Option<Self>> {
+        let kept = |inside: &ContainerSpec| {
+            let lock = lock_shared(&inside.lock)?;
             Ok(Self { _lock: Some(lock), ..Self::held_by(inside.holder)? })
         };
         spec.inside.as_ref().map(kept).transpose()
@@ -96,7 +96,7 @@ impl Container {
     }
 
     /// Takes on the rights that its user namespace gives; true = it has one.
-    pub fn take_rights(&self) -> io::Result<bool> {
+    pub fn enter_user_namespace(&self) -> io::Result<bool> {
         if let Some(user) = &self.user {
             setns(user, CloneFlags::CLONE_NEWUSER)?;
         }
@@ -122,11 +122,11 @@ impl Container {
 
     /// Has a rank's process enter the container, which shows what the job may see of the machine. Returns where the rank
     /// starts, and a line for its log if that is not the job's directory.
-    pub fn enter(&self, spec: &Spec, inside: &Inside) -> Result<(PathBuf, Option<String>), Refused> {
+    pub fn enter(&self, spec: &Spec, inside: &ContainerSpec) -> Result<(PathBuf, Option<String>), EnterError> {
         let user = spec.user.as_ref();
-        let (mut shown, told) = with_rights_of(user, || of_job(spec, inside)).map_err(Refused::of_machine)??;
+        let (mut shown, told) = as_user(user, || of_job(spec, inside)).map_err(EnterError::of_machine)??;
         for path in &inside.always {
-            shown.push(Shown::open(path, path).map_err(Refused::of_machine)?);
+            shown.push(BindMount::open(path, path).map_err(EnterError::of_machine)?);
         }
         self.show(shown, user)?;
         if !inside.workdir.as_os_str().is_empty() {
@@ -137,29 +137,29 @@ impl Container {
     }
 
     /// Enters the container as a rank's process would.
-    pub fn try_out(&self) -> io::Result<()> {
+    pub fn probe(&self) -> io::Result<()> {
         let devices = Path::new(DEVICES);
-        self.show(vec![Shown::open(devices, devices)?], None).map_err(|refused| refused.error)
+        self.show(vec![BindMount::open(devices, devices)?], None).map_err(|refused| refused.error)
     }
 
-    fn show(&self, mut shown: Vec<Shown>, user: Option<&User>) -> Result<(), Refused> {
+    fn show(&self, mut shown: Vec<BindMount>, user: Option<&User>) -> Result<(), EnterError> {
         // What is shown below another place comes after that.
         shown.sort_by_key(|shown| shown.at.components().count());
-        let trees: io::Result<Vec<Shown>> = shown.into_iter().map(Shown::cloned).collect();
-        let trees = trees.map_err(Refused::of_machine)?;
-        self.join().map_err(Refused::of_machine)?;
-        make_places(&trees).map_err(Refused::of_machine)?;
+        let trees: io::Result<Vec<BindMount>> = shown.into_iter().map(BindMount::cloned).collect();
+        let trees = trees.map_err(EnterError::of_machine)?;
+        self.join().map_err(EnterError::of_machine)?;
+        make_places(&trees).map_err(EnterError::of_machine)?;
         if let Some(user) = user {
             // Programs do without their user's name, but for a few.
             let _ = add_account(user);
         }
         for tree in &trees {
             tree.attach(user).map_err(|error| match tree.is_jobs {
-                true => Refused { is_jobs: true, what: format!("mount at {}", tree.at.display()), error },
-                false => Refused::of_machine(error),
+                true => EnterError { is_jobs: true, what: format!("mount at {}", tree.at.display()), error },
+                false => EnterError::of_machine(error),
             })?;
         }
-        settle().map_err(Refused::of_machine)
+        settle().map_err(EnterError::of_machine)
     }
 
     /// Enters the container's file system, in a copy of its mounts. The working directory is the machine's /proc, until the rank
@@ -208,10 +208,10 @@ fn settle() -> io::Result<()> {
 
 /// What the job itself has the container show, opened with its user's rights, and a line for its log if its directory is not
 /// there.
-fn of_job(spec: &Spec, inside: &Inside) -> Result<(Vec<Shown>, Option<String>), Refused> {
+fn of_job(spec: &Spec, inside: &ContainerSpec) -> Result<(Vec<BindMount>, Option<String>), EnterError> {
     let mut shown = Vec::new();
     let mut told = None;
-    if !spec.own_cwd && !is_of_images(&spec.cwd) {
+    if !spec.own_cwd && !is_image_dir(&spec.cwd) {
         let is_there = match spec.cwd_inode {
             // The image may have a directory that the machine lacks.
             0 => chdir(&spec.cwd).is_ok(),
@@ -221,23 +221,23 @@ fn of_job(spec: &Spec, inside: &Inside) -> Result<(Vec<Shown>, Option<String>), 
             }
         };
         if is_there {
-            shown.push(Shown::open(Path::new("."), &spec.cwd).map_err(Refused::of_machine)?);
+            shown.push(BindMount::open(Path::new("."), &spec.cwd).map_err(EnterError::of_machine)?);
         }
     }
     for mount in &inside.mounts {
         let source = mount.source.display();
-        let opened = Shown::open(&mount.source, &mount.target).map_err(|error| Refused {
+        let opened = BindMount::open(&mount.source, &mount.target).map_err(|error| EnterError {
             is_jobs: true,
             what: format!("mount of {source} on {}", spec.node),
             error,
         })?;
-        shown.push(Shown { read_only: mount.read_only, is_jobs: true, ..opened });
+        shown.push(BindMount { read_only: mount.read_only, is_jobs: true, ..opened });
     }
     Ok((shown, told))
 }
 
 /// A file or directory of the machine that the container shows.
-struct Shown {
+struct BindMount {
     file: File,
     at: PathBuf,
     read_only: bool,
@@ -245,7 +245,7 @@ struct Shown {
     is_jobs: bool,
 }
 
-impl Shown {
+impl BindMount {
     fn open(path: &Path, at: &Path) -> io::Result<Self> {
         let file = open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
         Ok(Self { file: file.into(), at: at.to_owned(), read_only: false, is_jobs: false })
@@ -267,7 +267,7 @@ impl Shown {
             Ok(place) => place,
             Err(_) => {
                 let is_dir = self.file.metadata()?.is_dir();
-                with_rights_of(user, || {
+                as_user(user, || {
                     make_place(&self.at, is_dir, None)?;
                     Ok::<_, io::Error>(open(&self.at, flags, Mode::empty())?)
                 })??
@@ -292,7 +292,7 @@ impl Shown {
 
 /// Makes the places where the image has none, as far as they are in the image itself: its links may lead to what its program
 /// shows of the machine.
-fn make_places(shown: &[Shown]) -> io::Result<()> {
+fn make_places(shown: &[BindMount]) -> io::Result<()> {
     let device = fs::metadata("/")?.dev();
     let before = umask(Mode::from_raw_mode(0o022));
     for shown in shown {
@@ -332,7 +332,7 @@ fn add_account(user: &User) -> io::Result<()> {
     let mut file = File::from(open(path, flags, Mode::empty())?);
     let mut known = String::new();
     let meta = file.metadata()?;
-    let is_images = meta.is_file() && meta.len() <= PASSWD_BYTES && meta.dev() == fs::metadata("/")?.dev();
+    let is_images = meta.is_file() && meta.len() <= MAX_PASSWD_BYTES && meta.dev() == fs::metadata("/")?.dev();
     if is_images && file.read_to_string(&mut known).is_ok() && !has_account(&known, *uid) {
         let end = if known.is_empty() || known.ends_with('\n') { "" } else { "\n" };
         writeln!(file, "{end}{name}:x:{uid}:{gid}::{}:{}", home.display(), shell.display())?;

@@ -20,7 +20,7 @@ fn needed<'a>(limits: &'a Limits, cpus: &'a [u32]) -> impl Iterator<Item = &'a G
 
 /// Makes the groups of a rank that is about to start, and returns those that will hold it.
 pub fn set_up(limits: &Limits, cpus: &[u32]) -> Vec<Group> {
-    needed(limits, cpus).filter(|group| hold(group, limits, cpus).is_ok()).cloned().collect()
+    needed(limits, cpus).filter(|group| apply_limit(group, limits, cpus).is_ok()).cloned().collect()
 }
 
 /// The directories of a rank's groups, each once.
@@ -35,7 +35,7 @@ pub fn paths(limits: &Limits, cpus: &[u32]) -> Vec<PathBuf> {
 }
 
 /// Removes a rank's groups, which have no processes any more.
-pub fn dissolve(paths: &[PathBuf]) {
+pub fn remove_cgroups(paths: &[PathBuf]) {
     paths.iter().for_each(|path| groups::remove(path));
 }
 
@@ -48,9 +48,9 @@ pub fn files_to_enter(held: &[Group]) -> Vec<File> {
 }
 
 /// Makes the group, if it is not there yet, and sets its limit.
-pub fn hold(group: &Group, limits: &Limits, cpus: &[u32]) -> io::Result<()> {
+pub fn apply_limit(group: &Group, limits: &Limits, cpus: &[u32]) -> io::Result<()> {
     let path = &group.path;
-    groups::make(path)?;
+    groups::create(path)?;
     match (group.of, group.is_v2) {
         (Resource::Memory, _) if limits.mem_mib == 0 => fs::metadata(path.join("memory.stat")).map(drop),
         (Resource::Memory, is_v2) => limit_memory(path, is_v2, limits.mem_mib.saturating_mul(1 << 20)),

@@ -11,7 +11,7 @@ use super::record::{self, has_ended, is_gone};
 use crate::kernel_text;
 
 /// Most lists of processes in one search.
-const LISTS: usize = 1_000;
+const MAX_SCANS: usize = 1_000;
 
 /// Base of the real-time CPU limits that mark an attempt's processes, in microseconds: 127 years, which no process
 /// reaches. Each attempt adds its own number, and every descendant of its ranks inherits the limit.
@@ -37,7 +37,7 @@ fn is_marked(limits: &str, mark: u64) -> bool {
 
 /// What a look at a listed process shows.
 #[derive(Debug, PartialEq, Eq)]
-enum Seen {
+enum ScanResult {
     Ours,
     Other,
     /// It may have been ours, and may have started another one since the list was made.
@@ -49,18 +49,18 @@ enum Seen {
 /// One look at each process is not enough: a process that starts its successor and exits is gone when its turn comes. So
 /// the list is made again, until it has twice shown no new process but those of others. One list can miss a successor
 /// whose number has wrapped around.
-pub(super) fn kill_named(attempt: &Path) -> Result<(), Remains> {
+pub(super) fn kill_marked(attempt: &Path) -> Result<(), Remains> {
     let attempt = fs::read_to_string(attempt.join(record::PLACE)).unwrap_or_else(|_| attempt.display().to_string());
     let (wanted, mark) = (format!("{ATTEMPT_DIR}={attempt}"), mark_of(&attempt));
     let (mut known, mut killed, mut spared, mut calm) = (BTreeSet::new(), None, None, 0);
-    for _ in 0..LISTS {
+    for _ in 0..MAX_SCANS {
         calm += 1;
         let listed = processes(record::PROC).map_err(|_| Remains::Unknown)?;
         for pid in listed.into_iter().rev().filter(|pid| known.insert(*pid)) {
             match look(pid, &wanted, mark).map_err(|_| Remains::Unknown)? {
-                Seen::Other => continue,
-                Seen::Ours => (killed, spared) = (Some(pid), spared.or(kill_each(&[pid]))),
-                Seen::Ended => {}
+                ScanResult::Other => continue,
+                ScanResult::Ours => (killed, spared) = (Some(pid), spared.or(kill_each(&[pid]))),
+                ScanResult::Ended => {}
             }
             calm = 0;
         }
@@ -72,7 +72,7 @@ pub(super) fn kill_named(attempt: &Path) -> Result<(), Remains> {
     spared.map(Remains::Spared).or(killed.map(Remains::Killed)).or(unsure).map_or(Ok(()), Err)
 }
 
-fn look(pid: i32, wanted: &str, mark: u64) -> io::Result<Seen> {
+fn look(pid: i32, wanted: &str, mark: u64) -> io::Result<ScanResult> {
     let read = |name: &str| match fs::read(format!("/proc/{pid}/{name}")) {
         // An agent that may not read another user's processes did not start them.
         Err(error) if is_gone(&error) || error.kind() == io::ErrorKind::PermissionDenied => Ok(Vec::new()),
@@ -82,10 +82,10 @@ fn look(pid: i32, wanted: &str, mark: u64) -> io::Result<Seen> {
         || read("environ")?.split(|byte| *byte == 0).any(|entry| entry == wanted.as_bytes());
     // Asked last: what has ended meanwhile has shown nothing.
     Ok(match kernel_text::read(format!("/proc/{pid}/stat")) {
-        Ok(stat) if has_ended(&stat) => Seen::Ended,
-        Err(error) if is_gone(&error) => Seen::Ended,
-        _ if is_ours => Seen::Ours,
-        _ => Seen::Other,
+        Ok(stat) if has_ended(&stat) => ScanResult::Ended,
+        Err(error) if is_gone(&error) => ScanResult::Ended,
+        _ if is_ours => ScanResult::Ours,
+        _ => ScanResult::Other,
     })
 }
 
@@ -118,7 +118,7 @@ mod tests {
         let mut left = Command::new("sleep").arg("60").env(ATTEMPT_DIR, &former).spawn().unwrap();
         fs::write(dir.path().join(record::PLACE), former).unwrap();
         // Its environment is shown once it has become its program.
-        assert!(soon(|| kill_named(dir.path()) == Err(Remains::Killed(left.id() as i32))));
+        assert!(soon(|| kill_marked(dir.path()) == Err(Remains::Killed(left.id() as i32))));
         assert!(!left.wait().unwrap().success());
     }
 
@@ -126,8 +126,8 @@ mod tests {
     fn a_zombie_is_dead() {
         let dir = tempfile::tempdir().unwrap();
         let mut left = marked(dir.path(), "exec sleep 60").spawn().unwrap();
-        assert_eq!(kill_named(dir.path()), Err(Remains::Killed(left.id() as i32)));
-        assert!(soon(|| kill_named(dir.path()).is_ok()));
+        assert_eq!(kill_marked(dir.path()), Err(Remains::Killed(left.id() as i32)));
+        assert!(soon(|| kill_marked(dir.path()).is_ok()));
         left.wait().unwrap();
         let stat = |threads| format!("7 (a) Z) Z 1 7 7 0 -1 0 0 0 0 0 0 0 0 0 20 0 {threads} 0 900");
         assert!(has_ended(&stat(1)) && !has_ended(&stat(2)));
@@ -140,7 +140,7 @@ mod tests {
         fs::write(dir.path().join("again"), "echo >> turns || exit; setsid sh again &").unwrap();
         let turns = || fs::metadata(dir.path().join("turns")).map_or(0, |file| file.len());
         marked(dir.path(), "sh again").status().unwrap();
-        assert!(soon(|| turns() > 5) && soon(|| kill_named(dir.path()).is_ok()));
+        assert!(soon(|| turns() > 5) && soon(|| kill_marked(dir.path()).is_ok()));
         let last = turns();
         std::thread::sleep(Duration::from_millis(300));
         assert_eq!(turns(), last);

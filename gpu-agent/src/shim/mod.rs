@@ -59,39 +59,39 @@ use inside::Container;
 use record::Containment;
 
 /// The running program, by which an agent starts shims.
-pub const OWN: &str = "/proc/self/exe";
+pub const SELF_EXE: &str = "/proc/self/exe";
 /// Where it finds a copy of that in memory (`agent::resident`).
-pub const COPIES: &str = "/proc/self/fd";
+pub const SELF_FD_DIR: &str = "/proc/self/fd";
 
 /// First argument of a probe: tests whether a containment works on this machine, and runs no rank.
-pub const PROBE: &str = "--probe";
+pub const PROBE_FLAG: &str = "--probe";
 /// Only argument of a process that looks for what a job needs (`agent::look`), and runs no rank.
-pub const LOOK: &str = "--look";
+pub const PREFLIGHT_FLAG: &str = "--look";
 /// Argument before all others: leases count only the time in which the machine is awake.
-pub const AWAKE: &str = "--awake";
+pub const AWAKE_FLAG: &str = "--awake";
 
 /// The hidden subcommand: `shim DIR [GPUS]`, with the rank's held lock as standard input. Returns once the rank runs,
 /// waits at the barrier, or could not be started; DIR then holds the result. For a step ([`steps`]) it returns when that
 /// has ended. Must be called before any thread is made, since it forks.
 pub fn main(args: &[OsString]) -> i32 {
-    if std::env::args_os().next().is_some_and(|program| Path::new(&program).starts_with(COPIES)) {
-        // Agents of all releases know shims by the name that [`OWN`] gives them.
+    if std::env::args_os().next().is_some_and(|program| Path::new(&program).starts_with(SELF_FD_DIR)) {
+        // Agents of all releases know shims by the name that [`SELF_EXE`] gives them.
         let _ = prctl::set_name(c"exe");
     }
     let args = match args {
-        [flag, args @ ..] if flag == AWAKE => {
+        [flag, args @ ..] if flag == AWAKE_FLAG => {
             clock::count_time_awake();
             args
         }
         args => args,
     };
     let outcome = match args {
-        [flag, kind, holder @ ..] if flag == PROBE => probe(&kind.to_string_lossy(), holder.first()),
-        [flag] if flag == forker::FORKER => forker::main(),
-        [flag] if flag == LOOK => look::main(),
-        [flag, gpus] if flag == cuda::TEST => return cuda::main(&gpus.to_string_lossy()),
-        [flag, dir] if flag == steps::STEP => steps::keeper::main(Path::new(dir)),
-        [flag, ranks @ ..] if flag == together::TOGETHER => together::launch(ranks),
+        [flag, kind, holder @ ..] if flag == PROBE_FLAG => probe(&kind.to_string_lossy(), holder.first()),
+        [flag] if flag == forker::ZYGOTE_FLAG => forker::main(),
+        [flag] if flag == PREFLIGHT_FLAG => look::main(),
+        [flag, gpus] if flag == cuda::TEST_FLAG => return cuda::main(&gpus.to_string_lossy()),
+        [flag, dir] if flag == steps::STEP_FLAG => steps::keeper::main(Path::new(dir)),
+        [flag, ranks @ ..] if flag == together::SHARED_NAMESPACE_FLAG => together::launch(ranks),
         [dir] | [dir, _] => order::launch(Path::new(dir)),
         _ => Err(io::Error::other("shim takes the directory of one rank; it is run by the agent, not by people")),
     };
@@ -112,8 +112,8 @@ fn probe(kind: &str, holder: Option<&OsString>) -> io::Result<()> {
         _ => Containment::Weak,
     };
     let holder = holder.map(|number| number.to_string_lossy().parse::<i32>().map_err(io::Error::other)).transpose()?;
-    let container = holder.map(|number| record::Pid::of(number).and_then(Container::held_by)).transpose()?;
-    contain::separate(&containment, container.as_ref())?;
+    let container = holder.map(|number| record::Pid::from_number(number).and_then(Container::held_by)).transpose()?;
+    contain::unshare_namespaces(&containment, container.as_ref())?;
     // SAFETY: this process has one thread.
     match unsafe { fork() }? {
         ForkResult::Parent { child } => match waitpid(child, None)? {
@@ -123,7 +123,7 @@ fn probe(kind: &str, holder: Option<&OsString>) -> io::Result<()> {
         },
         ForkResult::Child => {
             let tried =
-                contain::settle(&containment).and_then(|()| container.map_or(Ok(()), |container| container.try_out()));
+                contain::init_supervisor(&containment).and_then(|()| container.map_or(Ok(()), |container| container.probe()));
             std::process::exit(tried.map_or_else(|error| error.raw_os_error().unwrap_or(1), |()| 0))
         }
     }

@@ -10,16 +10,16 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::Timespec;
 
 use super::inside::Container;
-use super::record::{self, Ended, Outcome, Pid, Spec};
+use super::record::{self, ExitRecord, Outcome, Pid, Spec};
 use super::single::Shim;
 use super::{contain, keyring, limits, pid_range};
 use crate::clock::wall_ms;
 
 /// How long the agent waits at most for a rank to run before the launching process returns.
-const AGENT_WAITS: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
+const READY_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 500_000_000 };
 
 /// What the agent hands to the shim of one rank.
-pub(super) struct Order {
+pub(super) struct RankLaunch {
     pub(super) dir: PathBuf,
     /// Held until the shim exits.
     pub(super) lock: OwnedFd,
@@ -37,18 +37,18 @@ pub(super) fn launch(dir: &Path) -> io::Result<()> {
         Ok(spec) => spec,
         Err(error) => return record(dir, node_fault("shim", &error)),
     };
-    let order = Order { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
+    let order = RankLaunch { dir: dir.to_owned(), lock, input: spec.input.then_some(input), container: None, spec };
     let (ready, told) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC)?;
-    separate(order, told)?;
+    fork_supervisor(order, told)?;
     wait_until_ready(&ready);
     Ok(())
 }
 
 /// Makes what contains the rank, and forks the process that watches over it.
-pub(super) fn separate(mut order: Order, told: OwnedFd) -> io::Result<()> {
-    let separated = Container::of(&order.spec).and_then(|container| {
+pub(super) fn fork_supervisor(mut order: RankLaunch, told: OwnedFd) -> io::Result<()> {
+    let separated = Container::from_spec(&order.spec).and_then(|container| {
         order.container = container;
-        contain::separate(&order.spec.containment, order.container.as_ref())
+        contain::unshare_namespaces(&order.spec.containment, order.container.as_ref())
     });
     if let Err(error) = separated {
         return record(&order.dir, node_fault("shim", &error));
@@ -57,7 +57,7 @@ pub(super) fn separate(mut order: Order, told: OwnedFd) -> io::Result<()> {
     match unsafe { fork() } {
         Ok(ForkResult::Parent { .. }) => Ok(()),
         Ok(ForkResult::Child) => {
-            std::process::exit(i32::from(watch_over(order, told, Path::new(record::PROC)).is_err()))
+            std::process::exit(i32::from(supervise(order, told, Path::new(record::PROC)).is_err()))
         }
         Err(errno) => record(&order.dir, node_fault("fork", &errno.into())),
     }
@@ -67,7 +67,7 @@ pub(super) fn separate(mut order: Order, told: OwnedFd) -> io::Result<()> {
 /// be able to reach a rank that hangs on the way to its command.
 /// False after that limit.
 pub fn wait_until_ready(ready: &OwnedFd) -> bool {
-    poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&AGENT_WAITS)).is_ok_and(|closed| closed > 0)
+    poll(&mut [PollFd::new(ready, PollFlags::IN)], Some(&READY_TIMEOUT)).is_ok_and(|closed| closed > 0)
 }
 
 /// The lock arrives as standard input, so it is held without a gap from before this process existed. It moves to
@@ -90,16 +90,16 @@ pub(super) fn node_fault(what: &str, error: &io::Error) -> Outcome {
 }
 
 pub(super) fn record(dir: &Path, outcome: Outcome) -> io::Result<()> {
-    Ended { outcome, wall_ms: wall_ms(), left: Vec::new() }.write(dir)
+    ExitRecord { outcome, wall_ms: wall_ms(), left: Vec::new() }.write(dir)
 }
 
 /// `proc`: a mount of /proc that shows this process under the number by which the agent knows it.
-pub(super) fn watch_over(order: Order, told: OwnedFd, proc: &Path) -> io::Result<()> {
+pub(super) fn supervise(order: RankLaunch, told: OwnedFd, proc: &Path) -> io::Result<()> {
     let _ = setsid();
-    let Order { dir, lock: _lock, spec, input, container } = order;
-    let prepared = Pid::of_self(proc).and_then(|me| {
+    let RankLaunch { dir, lock: _lock, spec, input, container } = order;
+    let prepared = Pid::current(proc).and_then(|me| {
         me.write(&dir, &limits::paths(&spec.limits, &spec.cpus))?;
-        contain::settle(&spec.containment)?;
+        contain::init_supervisor(&spec.containment)?;
         let pids = contain::is_init(getpid()).then(|| pid_range::assign(me.number));
         keyring::start_session()?;
         Ok((Shim::new(&dir, spec, (input, container), told)?, pids))

@@ -20,20 +20,20 @@ use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::file_size;
 use super::record::{self, User};
-use super::space::Space;
+use super::space::DiskSpace;
 
-pub(super) const CHUNK: usize = 64 << 10;
+pub(super) const CHUNK_BYTES: usize = 64 << 10;
 /// Reads in a row before the loop checks for the end: more than a pipe holds.
-const IN_A_ROW: usize = 16;
+const MAX_CONSECUTIVE_READS: usize = 16;
 const BLOCK: u64 = 4 << 10;
 /// The least number of bytes to free at a time.
-const STEP: u64 = 64 << 10;
+const MIN_PUNCH_BYTES: u64 = 64 << 10;
 
 const NO_ROOM: &str = "the disk of this machine was full";
 const LIMIT: &str = "the log had reached its limit";
 const FILE_SIZE: &str = "this machine's agent may write no larger file (ulimit -f, or LimitFSIZE of its service)";
 /// Room for the last line of a log below the largest file.
-const LAST_LINE: u64 = 4 << 10;
+const LAST_LINE_BYTES: u64 = 4 << 10;
 
 /// Returns the read end and the rank's write end. The rank's user owns the write end, so the job may open it by name.
 pub fn pipe(user: Option<&User>) -> io::Result<(OwnedFd, OwnedFd)> {
@@ -60,7 +60,7 @@ impl Output {
 
     /// `work` runs in the thread until the pipe that it gets is closed, and a little longer.
     pub fn run(mut log: Log, work: impl FnOnce(&OwnedFd, Log) + Send + 'static) -> io::Result<Self> {
-        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE);
+        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE_BYTES);
         let (ends, over) = pipe_with(PipeFlags::CLOEXEC)?;
         let (tell, done) = channel();
         std::thread::Builder::new().name("output".into()).spawn(move || {
@@ -79,7 +79,7 @@ impl Output {
 }
 
 fn copy(reader: &OwnedFd, ends: &OwnedFd, mut log: Log) {
-    let mut buffer = vec![0; CHUNK];
+    let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         let mut fds = [PollFd::new(reader, PollFlags::IN), PollFd::new(ends, PollFlags::IN)];
         if !matches!(poll(&mut fds, None), Ok(_) | Err(Errno::INTR)) {
@@ -95,15 +95,15 @@ fn copy(reader: &OwnedFd, ends: &OwnedFd, mut log: Log) {
 /// Copies what a rank has written last for which no thread was started.
 pub fn copy_rest(reader: &OwnedFd, mut log: Log) {
     if rustix::io::ioctl_fionread(reader) != Ok(0) {
-        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE);
-        drain(reader, &mut vec![0; CHUNK], |data| log.take(data));
+        log.most = file_size::raise().unwrap_or(u64::MAX).saturating_sub(LAST_LINE_BYTES);
+        drain(reader, &mut vec![0; CHUNK_BYTES], |data| log.take(data));
         log.close();
     }
 }
 
 /// Hands on what is in the pipe. True = no process can write into it any more.
 pub(super) fn drain(reader: &OwnedFd, buffer: &mut [u8], mut take: impl FnMut(&[u8])) -> bool {
-    for _ in 0..IN_A_ROW {
+    for _ in 0..MAX_CONSECUTIVE_READS {
         match rustix::io::read(reader, &mut buffer[..]) {
             Ok(0) => return true,
             Ok(length) => take(&buffer[..length]),
@@ -178,7 +178,7 @@ impl Log {
 
     pub fn take(&mut self, data: &[u8]) {
         self.measure();
-        if self.closed || !Space::of(&self.file).map_or(true, |space| space.takes_output()) {
+        if self.closed || !DiskSpace::for_file(&self.file).map_or(true, |space| space.takes_output()) {
             self.missing += data.len() as u64;
             return;
         }
@@ -228,7 +228,7 @@ impl Log {
         }
         let from = self.given_back.max((self.limit / 2).next_multiple_of(BLOCK));
         let to = self.length.saturating_sub(self.limit / 2) / BLOCK * BLOCK;
-        if to < from + STEP {
+        if to < from + MIN_PUNCH_BYTES {
             return;
         }
         match fallocate(&self.file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, from, to - from) {
@@ -252,10 +252,10 @@ impl Log {
         if own.nlink() > 0 || !self.path.try_exists()? {
             return Ok(());
         }
-        let mut fresh = record::begin(&self.path)?;
+        let mut fresh = record::create_temp(&self.path)?;
         io::copy(&mut File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))?, &mut fresh)?;
         fchown(&fresh, Some(own.uid()), Some(own.gid()))?;
-        record::settle(&self.path, &fresh, false)
+        record::commit_temp(&self.path, &fresh, false)
     }
 }
 
@@ -315,7 +315,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         let mut log = Log::open(&path, LIMIT_BYTES).unwrap();
-        let mut print = |times| (0..times).for_each(|_| log.take(&[b'x'; CHUNK]));
+        let mut print = |times| (0..times).for_each(|_| log.take(&[b'x'; CHUNK_BYTES]));
         print(64);
         File::options().write(true).open(&path).unwrap().set_len(0).unwrap();
         print(32);
@@ -324,7 +324,7 @@ mod tests {
             return;
         }
         let file = std::fs::metadata(&path).unwrap();
-        assert_eq!(file.len(), 32 * CHUNK as u64);
+        assert_eq!(file.len(), 32 * CHUNK_BYTES as u64);
         assert!(file.blocks() * 512 <= 2 * LIMIT_BYTES, "{}", file.blocks());
     }
 

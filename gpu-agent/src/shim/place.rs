@@ -18,12 +18,12 @@ const PREPEND: &str = "ARES_PATH_PREPEND";
 /// Variables that name an activated environment.
 const ACTIVATED: [&str; 3] = ["VIRTUAL_ENV", "CONDA_PREFIX", "CONDA_DEFAULT_ENV"];
 /// The user of a job that runs as its agent's.
-pub const ANYBODY: &str = "the job's user";
+pub const UNNAMED_USER: &str = "the job's user";
 
 /// Enters the directory that the job was submitted from, if it exists here. Otherwise returns a line that says where
 /// the job starts.
 pub fn enter(spec: &Spec) -> Option<String> {
-    let user = spec.user.as_ref().map_or(ANYBODY, |user| &user.name);
+    let user = spec.user.as_ref().map_or(UNNAMED_USER, |user| &user.name);
     let entered = open(&spec.cwd, spec.cwd_inode, (user, &spec.node))
         .and_then(|dir| fchdir(&dir).map_err(|error| closed(&spec.cwd, (user, &spec.node), &error.into())));
     let why = entered.err()?;

@@ -11,7 +11,7 @@ use nix::sys::prctl::get_child_subreaper;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
-use super::OWN;
+use super::SELF_EXE;
 use super::contain::descendants;
 use crate::kernel_text;
 
@@ -69,7 +69,7 @@ impl Process {
     }
 
     /// Whether this very process still runs.
-    pub fn lives(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         Self::read(self.pid).is_some_and(|now| now.started == self.started)
     }
 
@@ -92,7 +92,7 @@ impl Process {
     }
 
     /// Whether its main thread waits until a process ends that it has started. False also where that can't be seen.
-    pub fn waits_for_end(&self) -> bool {
+    pub fn waits_for_child(&self) -> bool {
         fs::read_to_string(format!("/proc/{}/wchan", self.pid)).is_ok_and(|place| place.starts_with("do_wait"))
     }
 
@@ -127,9 +127,9 @@ fn pipes(pid: i32) -> BTreeSet<PathBuf> {
 
 /// Processes at one moment, and how they descend from each other.
 #[derive(Clone, Debug, Default)]
-pub struct Family(pub Vec<Process>);
+pub struct ProcessTree(pub Vec<Process>);
 
-impl Family {
+impl ProcessTree {
     /// All below this process.
     pub fn here() -> Self {
         Self(descendants(Pid::this().as_raw()).into_iter().filter_map(Process::read).collect())
@@ -138,13 +138,13 @@ impl Family {
     /// Those of a rank or a step that get this signal from here. `first`: the number of its first process, and of that one's
     /// group and session. One in another group belongs to them, unless a program above it gets the signal, and so passes
     /// it on: `torchrun` and `tini` give what they run a group of its own.
-    pub fn of(first: i32, signal: Signal) -> Self {
+    pub fn for_signal(first: i32, signal: Signal) -> Self {
         let all = Self::here();
         let is_one = |process: &&Process| {
             process.group == first
                 || process.has_terminal && process.session == first
-                || all.above(process).any(|above| above.pid == first)
-                    && !all.above(process).any(|above| above.passes_on(signal))
+                || all.ancestors(process).any(|above| above.pid == first)
+                    && !all.ancestors(process).any(|above| above.passes_on(signal))
         };
         Self(all.0.iter().filter(is_one).cloned().collect())
     }
@@ -154,7 +154,7 @@ impl Family {
         if Pid::this().as_raw() != 1 && get_child_subreaper() != Ok(true) {
             return Vec::new();
         }
-        let (all, own) = (Self::here(), fs::read_link(OWN).ok());
+        let (all, own) = (Self::here(), fs::read_link(SELF_EXE).ok());
         let is_keeper = |process: &Process| fs::read_link(format!("/proc/{}/exe", process.pid)).ok() == own;
         let adopted = all.0.iter().filter(|it| all.parent(it).is_none() && it.pid != first && !is_keeper(it));
         let is_other = |process: &&Process| self.0.iter().all(|known| known.pid != process.pid);
@@ -166,7 +166,7 @@ impl Family {
     }
 
     /// The nearest one first.
-    pub fn above(&self, process: &Process) -> impl Iterator<Item = &Process> {
+    pub fn ancestors(&self, process: &Process) -> impl Iterator<Item = &Process> {
         successors(self.parent(process), move |above| self.parent(above))
     }
 
@@ -188,7 +188,7 @@ impl Family {
 
     /// Shells that would die of the signal, and have one of these processes below them.
     pub fn shells_above(&self, savers: &[Process], signal: Signal) -> Vec<i32> {
-        let above = savers.iter().flat_map(|saver| self.above(saver));
+        let above = savers.iter().flat_map(|saver| self.ancestors(saver));
         let found: BTreeSet<i32> =
             above.filter(|above| above.is_shell && above.dies_of(signal)).map(|shell| shell.pid).collect();
         found.into_iter().collect()
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn shells_above_what_saves_wait_and_workers_read_on() {
-        let all = Family(vec![
+        let all = ProcessTree(vec![
             process(2, 1, "bash", &[Signal::SIGCHLD]),
             process(3, 2, "python3", &[TERM]),
             process(4, 2, "tee", &[]),
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn a_shell_waits_for_what_it_did_not_put_behind() {
         let keyboard = bit(Signal::SIGINT) | bit(Signal::SIGQUIT);
-        let all = Family(vec![
+        let all = ProcessTree(vec![
             Process { ignored: bit(Signal::SIGQUIT), ..process(2, 1, "bash", &[TERM]) },
             process(3, 2, "python3", &[]),
             Process { ignored: keyboard, ..process(4, 2, "rclone", &[]) },

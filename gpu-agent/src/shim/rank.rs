@@ -40,7 +40,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    pub fn of_node(why: String) -> Self {
+    pub fn node_fault(why: String) -> Self {
         Self { node_fault: true, in_vain: false, why }
     }
 
@@ -55,10 +55,10 @@ const STEP_RIGHTS: u8 = 1;
 const STEP_DIRECTORY: u8 = 2;
 const STEP_EXEC: u8 = 3;
 /// Maximum size of the child's answer, which is written and read in one call.
-const ANSWER: usize = 4096;
+const MAX_REPLY_BYTES: usize = 4096;
 /// How often, and after what pause, a script is tried again that another process still seems to write: the agent may have
 /// forked while it wrote the file.
-const BUSY: (u32, Duration) = (100, Duration::from_millis(10));
+const TEXT_BUSY_RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
 
 /// A rank's process that has not become its command yet.
 pub struct Starting {
@@ -68,7 +68,7 @@ pub struct Starting {
 }
 
 /// The command's ends of what it reads and writes.
-pub struct Ends {
+pub struct ChildStdio {
     pub input: Option<OwnedFd>,
     pub output: OwnedFd,
     /// `None` = they go to the output.
@@ -80,7 +80,7 @@ pub struct Ends {
 }
 
 /// What became of a start.
-pub enum Answer {
+pub enum ExecResult {
     /// Still starting: a network file system can take long to deliver the command or its directory.
     NotYet,
     Runs,
@@ -88,11 +88,11 @@ pub enum Answer {
 }
 
 fn node(what: &'static str) -> impl Fn(io::Error) -> Failure {
-    move |error| Failure::of_node(format!("{what}: {error}"))
+    move |error| Failure::node_fault(format!("{what}: {error}"))
 }
 
 /// What the shim reads of a rank without a terminal.
-pub struct Sources {
+pub struct OutputPipes {
     /// The rank's output for the log.
     pub log: OwnedFd,
     /// The way by which files of the user come that take the output; `None` = none do.
@@ -107,28 +107,28 @@ pub fn start(
     input: Option<OwnedFd>,
     container: Option<&Container>,
     deadline: &Deadline,
-) -> Result<(Starting, Sources), Failure> {
+) -> Result<(Starting, OutputPipes), Failure> {
     let (log, output) = output::pipe(spec.user.as_ref()).map_err(node("pipe of the output"))?;
     let has_files = spec.attached.stdout.is_some() || spec.attached.stderr.is_some();
-    let way = has_files.then(sinks::way).transpose().map_err(node("way of the files for its output"))?;
+    let way = has_files.then(sinks::socket_pair).transpose().map_err(node("way of the files for its output"))?;
     let (ours, theirs) = way.unzip();
-    let ends = Ends { input, output, errors: None, is_terminal: false, files: theirs };
+    let ends = ChildStdio { input, output, errors: None, is_terminal: false, files: theirs };
     let starting = start_on(ends, spec, held, late, container, Some(deadline))?;
-    Ok((starting, Sources { log, files: ours }))
+    Ok((starting, OutputPipes { log, files: ours }))
 }
 
 /// Makes the rank's process in a session of its own. It enters the groups in `held`, and `container`.
 /// `late` adds what is known only once the barrier opens to the spec's environment. It does not wait for the command to
 /// run, since the shim must keep the deadline meanwhile. `deadline`: `None` = this process is killed then.
 pub fn start_on(
-    ends: Ends,
+    ends: ChildStdio,
     spec: &Spec,
     held: &[Group],
     late: Vec<(String, String)>,
     container: Option<&Container>,
     deadline: Option<&Deadline>,
 ) -> Result<Starting, Failure> {
-    let image = Program::of(spec, late)?;
+    let image = Program::from_spec(spec, late)?;
     if let (Some(input), Some(user)) = (&ends.input, &spec.user) {
         // The job may open the pipe by name (`/dev/stdin`), which needs its user's rights.
         fchown(input, Some(user.uid), Some(user.gid)).map_err(node("pipe of the input"))?;
@@ -138,7 +138,7 @@ pub fn start_on(
     let (answer, told) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK).map_err(|e| node("pipe")(e.into()))?;
     let (cpus, groups) = (cpu_set(&spec.cpus), groups(spec));
     let limits = limits::files_to_enter(held);
-    deadline.map_or(Ok(()), Deadline::allows_start).map_err(|late| Failure::of_node(late.to_string()))?;
+    deadline.map_or(Ok(()), Deadline::allows_start).map_err(|late| Failure::node_fault(late.to_string()))?;
     let mut child = Child { spec, shim: Pid::this(), image, script, ends, cgroup, limits, cpus, groups, container };
     // SAFETY: this process has one thread.
     match unsafe { fork() } {
@@ -147,7 +147,7 @@ pub fn start_on(
             let Err(refused) = child.become_the_command();
             let mut bytes = vec![refused.step];
             bytes.extend((refused.errno as i32).to_ne_bytes());
-            bytes.extend(refused.why.bytes().take(ANSWER - bytes.len()));
+            bytes.extend(refused.why.bytes().take(MAX_REPLY_BYTES - bytes.len()));
             let _ = rustix::io::write(&told, &bytes);
             // _exit, since none of the shim's destructors may run in the child.
             // SAFETY: ends the process.
@@ -158,16 +158,16 @@ pub fn start_on(
 }
 
 impl Starting {
-    pub fn answer(&self, spec: &Spec) -> Answer {
-        let mut bytes = [0; ANSWER];
+    pub fn answer(&self, spec: &Spec) -> ExecResult {
+        let mut bytes = [0; MAX_REPLY_BYTES];
         match rustix::io::read(&self.answer, &mut bytes) {
-            Ok(0) => Answer::Runs,
+            Ok(0) => ExecResult::Runs,
             Ok(length) => {
                 let [step, a, b, c, d, ref why @ ..] = bytes;
                 let why = String::from_utf8_lossy(&why[..length.saturating_sub(5)]);
-                Answer::Failed(judge(spec, step, Errno::from_raw(i32::from_ne_bytes([a, b, c, d])), &why))
+                ExecResult::Failed(judge(spec, step, Errno::from_raw(i32::from_ne_bytes([a, b, c, d])), &why))
             }
-            Err(_) => Answer::NotYet,
+            Err(_) => ExecResult::NotYet,
         }
     }
 }
@@ -187,7 +187,7 @@ struct Program {
 }
 
 impl Program {
-    fn of(spec: &Spec, late: Vec<(String, String)>) -> Result<Self, Failure> {
+    fn from_spec(spec: &Spec, late: Vec<(String, String)>) -> Result<Self, Failure> {
         let job = |why: &str| Failure::in_vain(why.to_owned());
         let text = |text: String| CString::new(text).map_err(|_| job(NUL));
         if spec.argv.is_empty() {
@@ -206,21 +206,21 @@ impl Program {
 }
 
 /// Why the child did not become the command.
-struct Refused {
+struct ExecError {
     step: u8,
     errno: Errno,
     /// In words; empty = the kernel's say all.
     why: String,
 }
 
-impl Refused {
+impl ExecError {
     fn at(step: u8) -> impl Fn(Errno) -> Self {
         move |errno| Self { step, errno, why: String::new() }
     }
 }
 
-impl From<inside::Refused> for Refused {
-    fn from(inside::Refused { is_jobs, what, error }: inside::Refused) -> Self {
+impl From<inside::EnterError> for ExecError {
+    fn from(inside::EnterError { is_jobs, what, error }: inside::EnterError) -> Self {
         let step = if is_jobs { STEP_DIRECTORY } else { STEP_RIGHTS };
         Self { step, errno: Errno::from_raw(error.raw_os_error().unwrap_or(0)), why: format!("{what}: {error}") }
     }
@@ -231,7 +231,7 @@ struct Child<'a> {
     shim: Pid,
     image: Program,
     script: Option<File>,
-    ends: Ends,
+    ends: ChildStdio,
     cgroup: Option<File>,
     /// The files by which it enters the groups that hold it to its limits.
     limits: Vec<File>,
@@ -243,8 +243,8 @@ struct Child<'a> {
 
 impl Child<'_> {
     /// Returns only on failure.
-    fn become_the_command(&mut self) -> Result<Infallible, Refused> {
-        self.prepare().map_err(Refused::at(STEP_RIGHTS))?;
+    fn become_the_command(&mut self) -> Result<Infallible, ExecError> {
+        self.prepare().map_err(ExecError::at(STEP_RIGHTS))?;
         let mut env = std::mem::take(&mut self.image.env);
         // Before the output files are created. The shim keeps the agent's umask: a user must not choose the modes of its records.
         if let Some(mask) = env.remove(proto::umask::VARIABLE).as_deref().and_then(proto::umask::parse) {
@@ -256,10 +256,10 @@ impl Child<'_> {
             Some((container, inside)) => {
                 // They are files of the machine, which the container may not show.
                 let sinks =
-                    inside::with_rights_of(self.spec.user.as_ref(), open_sinks).map_err(inside::Refused::of_machine)?;
+                    inside::as_user(self.spec.user.as_ref(), open_sinks).map_err(inside::EnterError::of_machine)?;
                 let (start, told) = container.enter(self.spec, inside)?;
-                self.take_rights().map_err(Refused::at(STEP_RIGHTS))?;
-                chdir(&start).map_err(|error| Refused {
+                self.take_rights().map_err(ExecError::at(STEP_RIGHTS))?;
+                chdir(&start).map_err(|error| ExecError {
                     step: STEP_DIRECTORY,
                     errno: errno(error),
                     why: format!("directory {} in image {}: {error}", start.display(), inside.image),
@@ -268,7 +268,7 @@ impl Child<'_> {
                 (told, sinks)
             }
             None => {
-                self.take_rights().map_err(Refused::at(STEP_RIGHTS))?;
+                self.take_rights().map_err(ExecError::at(STEP_RIGHTS))?;
                 (self.enter_directory()?, open_sinks())
             }
         };
@@ -295,7 +295,7 @@ impl Child<'_> {
         run.map_err(|errno| {
             let image = self.spec.inside.as_ref().map(|inside| format!("image {}", inside.image));
             let place = image.as_ref().unwrap_or(&self.spec.node);
-            Refused { step: STEP_EXEC, errno, why: command::why(&self.spec.argv, errno, place).unwrap_or_default() }
+            ExecError { step: STEP_EXEC, errno, why: command::explain(&self.spec.argv, errno, place).unwrap_or_default() }
         })
     }
 
@@ -315,7 +315,7 @@ impl Child<'_> {
         if let Some(argv) = script.and_then(|script| attached::by_interpreter(script, &program, &self.image.argv)) {
             return execvpe(&argv[0], &argv, env);
         }
-        let (mut left, pause) = BUSY;
+        let (mut left, pause) = TEXT_BUSY_RETRIES;
         loop {
             match execvpe(&program, &self.image.argv, env) {
                 Err(Errno::ETXTBSY) if self.script.is_some() && left > 0 => left -= 1,
@@ -326,12 +326,12 @@ impl Child<'_> {
     }
 
     /// Enters the job's directory. Returns a line for the log if this machine has another one there, or none.
-    fn enter_directory(&self) -> Result<Option<String>, Refused> {
+    fn enter_directory(&self) -> Result<Option<String>, ExecError> {
         if self.spec.cwd_inode != 0 {
             return Ok(place::enter(self.spec));
         }
         if !self.spec.own_cwd {
-            chdir(&self.spec.cwd).map_err(errno).map_err(Refused::at(STEP_DIRECTORY))?;
+            chdir(&self.spec.cwd).map_err(errno).map_err(ExecError::at(STEP_DIRECTORY))?;
         }
         Ok(None)
     }
@@ -350,7 +350,7 @@ impl Child<'_> {
         setsid()?;
         ignore_no_signal();
         SigSet::empty().thread_set_mask()?;
-        let Ends { input, output, errors, is_terminal, files: _ } = &self.ends;
+        let ChildStdio { input, output, errors, is_terminal, files: _ } = &self.ends;
         if *is_terminal {
             ioctl_tiocsctty(output).map_err(errno)?;
         }
@@ -376,8 +376,8 @@ impl Child<'_> {
             let _ = sched_setaffinity(Pid::from_raw(0), cpus);
         }
         descriptors::set(self.spec.files);
-        core_dumps::leave_out();
-        memory::spare_no_more();
+        core_dumps::disable();
+        memory::unprotect();
         huge_pages::allow();
         if self.spec.own_cwd {
             chdir(&self.spec.cwd).map_err(errno)?;
@@ -469,9 +469,9 @@ fn judge(spec: &Spec, step: u8, errno: Errno, told: &str) -> Failure {
             | Errno::EINVAL
             | Errno::ELIBBAD,
         ) => job(format!("command {program:?} can't be executed: {error}")),
-        (STEP_EXEC, _) => Failure::of_node(format!("starting {program:?}: {error}")),
-        _ if !told.is_empty() => Failure::of_node(told.to_owned()),
-        _ => Failure::of_node(format!("preparing the rank's process: {error}")),
+        (STEP_EXEC, _) => Failure::node_fault(format!("starting {program:?}: {error}")),
+        _ if !told.is_empty() => Failure::node_fault(told.to_owned()),
+        _ => Failure::node_fault(format!("preparing the rank's process: {error}")),
     }
 }
 

@@ -12,7 +12,7 @@ use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_ki
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::control::Control;
+use super::control::ControlPage;
 use crate::clock;
 use crate::kernel_text;
 
@@ -34,11 +34,11 @@ pub const LOG: &str = "log";
 /// Extension of the file that replaces the directory of an attempt that left no output and no files.
 pub const PACKED: &str = "packed";
 /// Extension of a file that is still being written.
-const FRESH: &str = "new";
+const TEMP_EXTENSION: &str = "new";
 /// Room reserved for an exit record, in bytes: more than it needs.
 const EXIT_BYTES: usize = 4 << 10;
 /// Longest explanation that is held in the control page.
-const HELD_CHARS: usize = 500;
+const MAX_HELD_CHARS: usize = 500;
 
 /// Whether the error means that the thing looked for is gone. After any other error it may still exist, or be alive.
 pub fn is_gone(error: &io::Error) -> bool {
@@ -94,19 +94,19 @@ pub struct Spec {
     pub has_amd_gpus: bool,
     /// The container that the rank runs in.
     #[serde(default)]
-    pub inside: Option<Inside>,
+    pub inside: Option<ContainerSpec>,
     /// The rank has a terminal, to which callers come through the agent.
     #[serde(default)]
     pub terminal: bool,
     #[serde(default)]
     pub warning: Warning,
     #[serde(default)]
-    pub attached: Attached,
+    pub attached: Attachments,
 }
 
 /// A container, as its program has made it. A process that does nothing else holds its file system until the attempt is over.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inside {
+pub struct ContainerSpec {
     pub holder: Pid,
     /// The holder lives as long as a process shares the lock of this file.
     pub lock: PathBuf,
@@ -137,7 +137,7 @@ pub struct Warning {
 
 /// Files beside the command.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attached {
+pub struct Attachments {
     /// The command's script, if it came with the job; else empty.
     pub script: PathBuf,
     /// What takes the rank's output in place of its log.
@@ -159,7 +159,7 @@ pub struct Limits {
     /// Memory of all its processes, in MiB; 0 = no limit.
     pub mem_mib: u64,
     /// Device files that it may not open.
-    pub devices: Vec<Closed>,
+    pub devices: Vec<DeniedDevices>,
     /// It must not start while those are open: it knows its GPUs by their numbers among all that it can open.
     pub must_close: bool,
     /// What holds it to that, and to its CPUs, as far as this machine can.
@@ -183,7 +183,7 @@ pub struct Group {
 
 /// The character devices with one major number, some or most of which are closed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Closed {
+pub struct DeniedDevices {
     pub major: u32,
     /// Minor numbers that stay open.
     pub open: Vec<u32>,
@@ -194,14 +194,14 @@ pub struct Closed {
     pub others_open: bool,
 }
 
-impl Closed {
+impl DeniedDevices {
     /// All but these.
-    pub fn but(major: u32, open: Vec<u32>, known: Vec<u32>) -> Self {
+    pub fn all_except(major: u32, open: Vec<u32>, known: Vec<u32>) -> Self {
         Self { major, open, known, others_open: false }
     }
 
     /// These alone, but for those that are open.
-    pub fn some(major: u32, known: Vec<u32>, open: Vec<u32>) -> Self {
+    pub fn only(major: u32, known: Vec<u32>, open: Vec<u32>) -> Self {
         Self { major, open, known, others_open: true }
     }
 
@@ -239,7 +239,7 @@ pub enum Containment {
 
 impl Containment {
     /// The containment of one rank.
-    pub fn of_rank(&self, token: u64, rank: u32) -> Self {
+    pub fn for_rank(&self, token: u64, rank: u32) -> Self {
         match self {
             Containment::Cgroup(prefix) => {
                 let mut path = prefix.clone().into_os_string();
@@ -251,7 +251,7 @@ impl Containment {
     }
 
     /// The name of this containment in the node's record.
-    pub fn word(&self) -> &'static str {
+    pub fn as_str(&self) -> &'static str {
         match self {
             Containment::PidNamespace { .. } => "pidns",
             Containment::Cgroup(_) => "cgroup",
@@ -286,7 +286,7 @@ pub enum Cause {
 
 impl Cause {
     /// The word on the wire.
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Cause::Own => "OWN",
             Cause::Stopped => "STOPPED",
@@ -298,7 +298,7 @@ impl Cause {
 
 /// What the processes of a rank used together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct ResourceUsage {
     /// The most memory at a time; 0 = not known.
     pub peak_mib: u64,
     pub cpu_ms: u64,
@@ -322,7 +322,7 @@ pub enum Outcome {
         #[serde(default)]
         at: u64,
         #[serde(default)]
-        used: Used,
+        used: ResourceUsage,
     },
     /// Stopped, or its lease ended, while it waited at the barrier.
     NeverStarted,
@@ -339,7 +339,7 @@ pub enum Outcome {
 
 /// The exit record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
+pub struct ExitRecord {
     pub outcome: Outcome,
     /// ms since 1970: for display, and for how long the output is kept.
     pub wall_ms: u64,
@@ -351,28 +351,28 @@ pub struct Ended {
 /// The exit records in a [`PACKED`] file, by the name of each rank's directory.
 #[derive(Serialize, Deserialize)]
 pub struct PackedExits {
-    pub exits: BTreeMap<String, Ended>,
+    pub exits: BTreeMap<String, ExitRecord>,
 }
 
 /// A rank's outcome that the disk refuses; its shim holds it in the control page.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
+pub struct UnsavedOutcome {
     pub outcome: Outcome,
     /// Why the disk refuses it; 0 = not known.
     pub errno: i32,
 }
 
-impl Held {
-    pub fn put(mut outcome: Outcome, error: &io::Error, control: &Control) {
+impl UnsavedOutcome {
+    pub fn put(mut outcome: Outcome, error: &io::Error, control: &ControlPage) {
         if let Outcome::LaunchFailed { why, .. } = &mut outcome {
-            *why = why.chars().take(HELD_CHARS).collect();
+            *why = why.chars().take(MAX_HELD_CHARS).collect();
         }
-        if let Ok(text) = serde_json::to_vec(&Held { outcome, errno: error.raw_os_error().unwrap_or(0) }) {
+        if let Ok(text) = serde_json::to_vec(&UnsavedOutcome { outcome, errno: error.raw_os_error().unwrap_or(0) }) {
             control.hold(&text);
         }
     }
 
-    pub fn of(control: &Control) -> Option<Self> {
+    pub fn from_control(control: &ControlPage) -> Option<Self> {
         serde_json::from_slice(&control.held()?).ok()
     }
 }
@@ -389,25 +389,25 @@ pub struct Pid {
 pub(super) const TICK_MS: i64 = 10;
 
 /// Those of /proc/PID/stat from the third on. The second is the command's name in parentheses, and may hold blanks and parentheses.
-pub(super) fn fields(stat: &str) -> impl Iterator<Item = &str> {
+pub(super) fn stat_fields(stat: &str) -> impl Iterator<Item = &str> {
     stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace()
 }
 
 /// Whether it is a zombie. A process whose first thread alone has ended looks like one.
 pub(super) fn has_ended(stat: &str) -> bool {
-    let mut fields = fields(stat);
+    let mut fields = stat_fields(stat);
     matches!(fields.next(), Some("Z" | "X")) && matches!(fields.nth(16), Some("0" | "1"))
 }
 
 /// Whether it is a fork that has not executed a program.
 pub(super) fn is_fork(stat: &str) -> bool {
     const PF_FORKNOEXEC: u64 = 0x40;
-    fields(stat).nth(6).and_then(|flags| flags.parse::<u64>().ok()).is_some_and(|flags| flags & PF_FORKNOEXEC != 0)
+    stat_fields(stat).nth(6).and_then(|flags| flags.parse::<u64>().ok()).is_some_and(|flags| flags & PF_FORKNOEXEC != 0)
 }
 
 impl Pid {
     /// The calling process, under its number in `proc` (which may show another PID namespace).
-    pub fn of_self(proc: &Path) -> io::Result<Self> {
+    pub fn current(proc: &Path) -> io::Result<Self> {
         let number = fs::read_link(proc.join("self"))?;
         let number =
             number.to_str().and_then(|text| text.parse().ok()).ok_or_else(|| io::Error::other("no /proc/self"))?;
@@ -415,16 +415,16 @@ impl Pid {
     }
 
     /// The process that has this number now.
-    pub fn of(number: i32) -> io::Result<Self> {
+    pub fn from_number(number: i32) -> io::Result<Self> {
         Self::look(Path::new(PROC), number).map(|(pid, _)| pid)
     }
 
     /// The process, and whether it has ended.
     fn look(proc: &Path, number: i32) -> io::Result<(Self, bool)> {
         let stat = kernel_text::read(proc.join(format!("{number}/stat")))?;
-        let start = fields(&stat).nth(19).and_then(|start| start.parse::<u64>().ok());
+        let start = stat_fields(&stat).nth(19).and_then(|start| start.parse::<u64>().ok());
         let start = start.ok_or_else(|| io::Error::other(format!("/proc/{number}/stat: {stat:?}")))?;
-        Ok((Self { number, start: start.saturating_add_signed(-clock::ahead_ms() / TICK_MS) }, has_ended(&stat)))
+        Ok((Self { number, start: start.saturating_add_signed(-clock::boot_offset_ms() / TICK_MS) }, has_ended(&stat)))
     }
 
     /// A zombie counts as dead: if it was init of a PID namespace, everything in the namespace is dead too. A process
@@ -461,11 +461,11 @@ impl Pid {
     pub fn write(&self, dir: &Path, groups: &[PathBuf]) -> io::Result<()> {
         let groups: String = groups.iter().map(|path| format!("{}\n", path.display())).collect();
         let text = format!("{} {}\n{groups}", self.number, self.start);
-        replace(&dir.join(PID), text.as_bytes(), false)
+        write_atomically(&dir.join(PID), text.as_bytes(), false)
     }
 
     pub fn write_as(&self, dir: &Path, name: &str) -> io::Result<()> {
-        replace(&dir.join(name), format!("{} {}\n", self.number, self.start).as_bytes(), false)
+        write_atomically(&dir.join(name), format!("{} {}\n", self.number, self.start).as_bytes(), false)
     }
 
     pub fn read(dir: &Path) -> io::Result<Self> {
@@ -516,10 +516,10 @@ impl Spec {
 pub fn reserve(dir: &Path) -> io::Result<()> {
     let mut bytes = super::control::unique().to_vec();
     bytes.resize(EXIT_BYTES, b' ');
-    begin(&dir.join(EXIT))?.write_all(&bytes)
+    create_temp(&dir.join(EXIT))?.write_all(&bytes)
 }
 
-impl Ended {
+impl ExitRecord {
     /// Writes into the reserved room, if there is any, and syncs. The log is synced first, so that no result
     /// survives a power cut without its output.
     pub fn write(&self, dir: &Path) -> io::Result<()> {
@@ -529,10 +529,10 @@ impl Ended {
         bytes.resize(bytes.len().max(EXIT_BYTES), b' ');
         let mut options = fs::OpenOptions::new();
         options.write(true).create(true).truncate(false).mode(0o600);
-        let file = options.open(fresh(&path))?;
+        let file = options.open(temp_path(&path))?;
         file.write_all_at(&bytes, 0)?;
         super::output::sync_log(&dir.join(LOG));
-        settle(&path, &file, true)
+        commit_temp(&path, &file, true)
     }
 
     /// `None` = no exit record yet.
@@ -565,20 +565,20 @@ pub fn uid_of(process: &Path) -> Option<u32> {
 }
 
 /// Writes a file whole or not at all, readable by the agent's user alone. `sync`: it also survives a power cut.
-pub fn replace(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
-    let mut file = begin(path)?;
+pub fn write_atomically(path: &Path, bytes: &[u8], sync: bool) -> io::Result<()> {
+    let mut file = create_temp(path)?;
     file.write_all(bytes)?;
-    settle(path, &file, sync)
+    commit_temp(path, &file, sync)
 }
 
 /// The file that is written to take the place of this one.
-pub fn fresh(path: &Path) -> PathBuf {
-    path.with_extension(FRESH)
+pub fn temp_path(path: &Path) -> PathBuf {
+    path.with_extension(TEMP_EXTENSION)
 }
 
-/// Makes the fresh file, which [`settle`] puts into place, readable by the agent's user alone.
-pub fn begin(path: &Path) -> io::Result<File> {
-    let fresh = fresh(path);
+/// Makes the fresh file, which [`commit_temp`] puts into place, readable by the agent's user alone.
+pub fn create_temp(path: &Path) -> io::Result<File> {
+    let fresh = temp_path(path);
     let file = match fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&fresh) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => File::create(fresh)?,
         made => return made,
@@ -588,11 +588,11 @@ pub fn begin(path: &Path) -> io::Result<File> {
 }
 
 /// Renames the fresh file into place.
-pub fn settle(path: &Path, file: &File, sync: bool) -> io::Result<()> {
+pub fn commit_temp(path: &Path, file: &File, sync: bool) -> io::Result<()> {
     if sync {
         file.sync_all()?;
     }
-    fs::rename(fresh(path), path)?;
+    fs::rename(temp_path(path), path)?;
     path.parent().filter(|_| sync).map_or(Ok(()), sync_dir)
 }
 
@@ -612,7 +612,7 @@ mod tests {
 
     #[test]
     fn a_pid_is_alive_only_with_its_own_start_time() {
-        let me = Pid::of_self(Path::new(PROC)).unwrap();
+        let me = Pid::current(Path::new(PROC)).unwrap();
         assert_eq!(me.number as u32, std::process::id());
         assert!(me.is_alive());
         assert!(!Pid { start: me.start + 1, ..me }.is_alive());
@@ -643,7 +643,7 @@ mod tests {
                 ..Limits::default()
             },
             has_amd_gpus: true,
-            inside: Some(Inside {
+            inside: Some(ContainerSpec {
                 holder: Pid { number: 7, start: 300 },
                 lock: "/l".into(),
                 image: "debian:12".into(),
@@ -653,7 +653,7 @@ mod tests {
             }),
             terminal: true,
             warning: Warning { signal: 12, before_ms: 9 },
-            attached: Attached { stdout: Some(Sink { path: "/out".into(), replaces: true }), ..Attached::default() },
+            attached: Attachments { stdout: Some(Sink { path: "/out".into(), replaces: true }), ..Attachments::default() },
         };
         spec.write(dir.path()).unwrap();
         assert_eq!(Spec::take(dir.path()).unwrap(), spec);

@@ -22,20 +22,20 @@ use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 
 use super::contain::descendants;
-use super::process::{Family, Process};
+use super::process::{ProcessTree, Process};
 
 /// Milliseconds between two checks whether the work is saved.
-pub const LOOK_MS: u64 = 50;
+pub const POLL_INTERVAL_MS: u64 = 50;
 /// How long a shell's programs have to end by themselves, as the `sleep` in a loop does.
-const ENDS_SOON: Duration = Duration::from_millis(300);
+const SHELL_CHILD_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The processes of one rank that save their work.
 #[derive(Debug)]
-pub struct Saving {
+pub struct GracefulStop {
     signal: Signal,
     group: i32,
     /// As it was before the signal.
-    family: Family,
+    family: ProcessTree,
     savers: Vec<Process>,
     /// They serve the savers, if any, and get the signal after them.
     daemons: Vec<Process>,
@@ -54,19 +54,19 @@ struct Wait {
 }
 
 impl Wait {
-    fn is_certain(&self, family: &Family) -> bool {
+    fn is_certain(&self, family: &ProcessTree) -> bool {
         let is_known = |pid: &i32| family.0.iter().any(|process| process.pid == *pid);
         // What it has started since saves the work.
-        self.saver.is_shell || self.saver.waits_for_end() && descendants(self.saver.pid).iter().all(is_known)
+        self.saver.is_shell || self.saver.waits_for_child() && descendants(self.saver.pid).iter().all(is_known)
     }
 }
 
-impl Saving {
+impl GracefulStop {
     /// Signals the rank whose first process has this number, and is killed after `grace`. If no process catches the
     /// signal, all get it at once and the result is `None`.
     pub fn begin(first: Pid, signal: Signal, grace: Duration) -> Option<Self> {
         let (group, began) = (first.as_raw(), Instant::now());
-        let family = Family::of(group, signal);
+        let family = ProcessTree::for_signal(group, signal);
         let savers: Vec<Process> = family.savers(signal).cloned().collect();
         let daemons = family.daemons(group);
         if savers.is_empty() {
@@ -80,7 +80,7 @@ impl Saving {
         let wait = |saver: &Process| Wait {
             saver: saver.clone(),
             others: family.awaited(saver),
-            tell_at: began + if saver.is_shell { ENDS_SOON } else { grace * 3 / 4 },
+            tell_at: began + if saver.is_shell { SHELL_CHILD_TIMEOUT } else { grace * 3 / 4 },
         };
         let waits = savers.iter().map(wait).collect();
         let frozen = family.shells_above(&savers, signal);
@@ -92,13 +92,13 @@ impl Saving {
     }
 
     /// Whether work is still being saved. If not, it signals the rest of the rank.
-    pub fn goes_on(&mut self) -> bool {
-        self.savers.retain(Process::lives);
+    pub fn advance(&mut self) -> bool {
+        self.savers.retain(Process::is_alive);
         if self.savers.is_empty() {
-            let now = Family::of(self.group, self.signal);
+            let now = ProcessTree::for_signal(self.group, self.signal);
             let is_new = |it: &&Process| now.0.iter().all(|other| other.pid != it.pid);
             let left =
-                now.0.iter().chain(self.family.0.iter().chain(&self.daemons).filter(is_new).filter(|it| it.lives()));
+                now.0.iter().chain(self.family.0.iter().chain(&self.daemons).filter(is_new).filter(|it| it.is_alive()));
             end(left.filter(|it| !self.told.contains(&it.pid)), self.signal);
             return false;
         }
@@ -112,7 +112,7 @@ impl Saving {
         let is_due = |wait: &Wait| now >= wait.tell_at && !wait.others.iter().any(saves);
         let (due, later): (Vec<Wait>, Vec<Wait>) = std::mem::take(&mut self.waits).into_iter().partition(is_due);
         for wait in due.iter().filter(|wait| saves(&wait.saver) && wait.is_certain(&self.family)) {
-            let others: Vec<&Process> = wait.others.iter().filter(|it| it.lives()).collect();
+            let others: Vec<&Process> = wait.others.iter().filter(|it| it.is_alive()).collect();
             end(others.iter().copied(), self.signal);
             self.told.extend(others.iter().map(|it| it.pid));
         }
@@ -123,7 +123,7 @@ impl Saving {
 /// Signals the processes below this one that catch the signal, but for those that only read data: any other would die of
 /// it. False = there is none.
 pub fn warn(signal: Signal) -> bool {
-    let all = Family::here();
+    let all = ProcessTree::here();
     let warned: Vec<i32> = all.savers(signal).map(|it| it.pid).collect();
     send(warned.iter().copied(), signal);
     !warned.is_empty()
@@ -166,14 +166,14 @@ mod tests {
         wait_until("it is ready", || is_ready(pid));
         wait_until("all its processes wait", || is_asleep(pid) && descendants(pid).into_iter().all(is_asleep));
         let began = Instant::now();
-        let mut saving = Saving::begin(Pid::from_raw(pid), TERM, grace);
+        let mut saving = GracefulStop::begin(Pid::from_raw(pid), TERM, grace);
         loop {
             if let Some(status) = rank.try_wait().unwrap() {
                 return status.code();
             }
             assert!(began.elapsed() < grace, "it saved nothing: {command:?}");
-            saving.take_if(|saving| !saving.goes_on());
-            std::thread::sleep(Duration::from_millis(LOOK_MS));
+            saving.take_if(|saving| !saving.advance());
+            std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
         }
     }
 
@@ -200,7 +200,7 @@ mod tests {
             while !fs::read_to_string(format!("/proc/{pid}/stat")).unwrap().contains(") T ") {
                 std::thread::sleep(Duration::from_millis(1));
             }
-            let saving = Saving::begin(Pid::from_raw(pid), TERM, GRACE);
+            let saving = GracefulStop::begin(Pid::from_raw(pid), TERM, GRACE);
             assert_eq!(saving.is_some(), code.is_some(), "{script}");
             assert_eq!(rank.wait().unwrap().code(), code, "{script}");
         }
@@ -274,7 +274,7 @@ while True:
         let mut shell = Command::new("sh").args(["-c", "cat; exit 0"]).stdin(Stdio::piped()).spawn().unwrap();
         let pid = shell.id() as i32;
         wait_until("it waits for its child", || !descendants(pid).is_empty() && is_asleep(pid));
-        let is_seen = Process::read(pid).is_some_and(|shell| shell.waits_for_end());
+        let is_seen = Process::read(pid).is_some_and(|shell| shell.waits_for_child());
         shell.wait().unwrap();
         if !is_seen {
             eprintln!(

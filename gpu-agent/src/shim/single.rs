@@ -15,31 +15,31 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::time::{Itimerspec, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
 
 use super::backstop::{Alarm, Deadline};
-use super::control::{Control, Phase};
-use super::gauge::Gauge;
+use super::control::{ControlPage, Phase};
+use super::gauge::UsageTracker;
 use super::inside::Container;
 use super::output::{self, Log, Output};
-use super::rank::{self, Answer, Ends, Failure, Sources, Starting};
+use super::rank::{self, ExecResult, ChildStdio, Failure, OutputPipes, Starting};
 use super::reap::{Reaped, has_children, reap};
-use super::record::{self, Cause, Containment, Ended, Exit, Group, Held, Outcome, Resource, Spec};
-use super::saving::{self, Saving};
+use super::record::{self, Cause, Containment, ExitRecord, Exit, Group, UnsavedOutcome, Outcome, Resource, Spec};
+use super::saving::{self, GracefulStop};
 use super::steps::session::Session;
 use super::steps::{self, Steps, terminal};
-use super::watch::{Do, Seen, Watch};
+use super::watch::{ShimAction, ShimEvent, ShimCore};
 use super::{contain, file_size, limits, memory, sinks, told};
 use crate::clock::{self, boot_ms, leap, wall_ms};
 
 /// How long to wait for the last output of a rank that has ended.
-const OUTPUT_ENDS: Duration = Duration::from_secs(10);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Wait between two attempts to write an exit record that the disk refuses; they go on until the lease ends.
-const RECORD_RETRY: Duration = Duration::from_millis(500);
+const RECORD_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Most names of processes that outlived a rank's command in its exit record.
-const LEFT_TOLD: usize = 8;
+const MAX_LEFTOVER_NAMES: usize = 8;
 /// How long a silent rank runs without a thread for its output, in ms.
-const EARLY_MS: u64 = 100;
+const OUTPUT_THREAD_DELAY_MS: u64 = 100;
 
 fn of_log(error: io::Error) -> Failure {
-    Failure::of_node(format!("the log of its output: {error}"))
+    Failure::node_fault(format!("the log of its output: {error}"))
 }
 
 /// NAME=VALUE lines that the agent wrote when it opened the barrier.
@@ -50,12 +50,12 @@ fn late_environment(dir: &Path) -> Vec<(String, String)> {
 
 /// What a rank writes to.
 enum Writer {
-    Pipes(Sources),
+    Pipes(OutputPipes),
     Terminal(Box<Session>),
 }
 
 /// A rank that has just started, and has written nothing.
-struct Early {
+struct DeferredOutput {
     until: u64,
     reader: OwnedFd,
     log: Log,
@@ -66,11 +66,11 @@ struct Early {
 pub(super) struct Shim {
     dir: PathBuf,
     spec: Spec,
-    control: Arc<Control>,
+    control: Arc<ControlPage>,
     deadline: Deadline,
     /// `None` = the kernel refused it; the agent then continues a shim that was stopped.
     alarm: Option<Alarm>,
-    watch: Watch,
+    watch: ShimCore,
     signals: SignalFd,
     timer: OwnedFd,
     /// Dropped when the agent need not wait any longer.
@@ -81,17 +81,17 @@ pub(super) struct Shim {
     container: Option<Container>,
     output: Option<Output>,
     /// What the thread for the output will need. Many tasks end so soon that they do without.
-    early: Option<Early>,
+    early: Option<DeferredOutput>,
     /// What copies to files of the user.
     files: Option<(Output, Sender<String>)>,
     /// Set from a stop signal until the processes that save their work have ended.
-    saving: Option<Saving>,
+    saving: Option<GracefulStop>,
     /// Names of processes that were alive when the rank's own process ended.
     left: Vec<String>,
-    /// [`memory::killed`] before the rank's start, where no group counts for the rank.
+    /// [`memory::kill_count`] before the rank's start, where no group counts for the rank.
     killed_before: Option<u64>,
     /// From the rank's start until its end.
-    gauge: Option<Gauge>,
+    gauge: Option<UsageTracker>,
     steps: Steps,
 }
 
@@ -110,14 +110,14 @@ impl Shim {
         }
         // All others too: a job may send any to its parent, as servers do that are ready.
         SigSet::all().thread_block()?;
-        let control = Arc::new(Control::open(&dir.join(record::CONTROL))?);
+        let control = Arc::new(ControlPage::open(&dir.join(record::CONTROL))?);
         Ok(Self {
-            deadline: Deadline::of(control.clone()),
+            deadline: Deadline::from_control(control.clone()),
             control,
             alarm: Alarm::new().ok(),
-            watch: Watch::new(spec.grace_ms, spec.limit_ms).warn(spec.warning),
+            watch: ShimCore::new(spec.grace_ms, spec.limit_ms).warn(spec.warning),
             signals: SignalFd::with_flags(&mask, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?,
-            timer: timerfd_create(clock::of_timers(), TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
+            timer: timerfd_create(clock::timer_clock(), TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?,
             dir: dir.to_owned(),
             spec,
             told: Some(told),
@@ -145,8 +145,8 @@ impl Shim {
             let page = self.page();
             self.step(page)?;
             self.look_at_start()?;
-            if self.gauge.as_mut().is_some_and(Gauge::look_if_due) {
-                self.note(&memory::told_limit(self.spec.limits.mem_mib));
+            if self.gauge.as_mut().is_some_and(UsageTracker::sample_if_due) {
+                self.note(&memory::limit_exceeded_message(self.spec.limits.mem_mib));
             }
             let ended = self.reap()?;
             if self.deadline.is_enforced() {
@@ -161,25 +161,25 @@ impl Shim {
                 return Ok(());
             };
             self.set_alarm(at);
-            self.saving.take_if(|saving| !self.watch.is_in_grace() || !saving.goes_on());
+            self.saving.take_if(|saving| !self.watch.is_in_grace() || !saving.advance());
             if self.saving.is_some() {
-                at = at.min(boot_ms() + saving::LOOK_MS);
+                at = at.min(boot_ms() + saving::POLL_INTERVAL_MS);
             }
-            at = self.gauge.as_ref().and_then(Gauge::next_look).map_or(at, |look| at.min(look));
+            at = self.gauge.as_ref().and_then(UsageTracker::next_sample).map_or(at, |look| at.min(look));
             at = self.early.as_ref().map_or(at, |early| at.min(early.until));
             if self.rank.is_none() && self.told.is_some() {
                 self.ready(Phase::Waiting);
             }
             if self.takes_steps() {
                 let late = || late_environment(&self.dir);
-                self.steps.let_in(&self.dir, &self.spec, self.container.as_ref(), late, &self.deadline);
+                self.steps.accept_pending(&self.dir, &self.spec, self.container.as_ref(), late, &self.deadline);
             }
             self.sleep_until(at)?;
         }
     }
 
-    fn page(&self) -> Seen {
-        Seen::Page { deadline: self.deadline.at(), stop: self.control.stop(), open: self.control.is_open() }
+    fn page(&self) -> ShimEvent {
+        ShimEvent::Page { deadline: self.deadline.at(), stop: self.control.stop(), open: self.control.is_open() }
     }
 
     fn set_alarm(&mut self, wake: u64) {
@@ -191,11 +191,11 @@ impl Shim {
     /// Handles signals to the shim itself, except the wakes.
     fn take_signals(&mut self) -> io::Result<()> {
         while let Ok(Some(info)) = self.signals.read_signal() {
-            self.deadline.tell(told::deadline(&info).unwrap_or(0));
+            self.deadline.extend(told::deadline(&info).unwrap_or(0));
             let signal = info.ssi_signo as i32;
             let is_wake = signal == Signal::SIGCHLD as i32 || signal == Signal::SIGUSR1 as i32;
             if !is_wake && !self.is_of_job(info.ssi_pid as i32) {
-                self.step(Seen::Signalled)?;
+                self.step(ShimEvent::Signalled)?;
             }
         }
         Ok(())
@@ -212,14 +212,14 @@ impl Shim {
         }
     }
 
-    fn step(&mut self, seen: Seen) -> io::Result<()> {
+    fn step(&mut self, seen: ShimEvent) -> io::Result<()> {
         for what in self.watch.step(seen, boot_ms()) {
             match what {
-                Do::Start => self.start()?,
-                Do::Signal(signal) => self.signal(signal),
-                Do::Warn(signal) => self.warn(signal),
-                Do::KillAll => self.control.set_spared(contain::kill_all(&self.spec.containment, self.rank)),
-                Do::Record(outcome) => self.finish(outcome)?,
+                ShimAction::Start => self.start()?,
+                ShimAction::Signal(signal) => self.signal(signal),
+                ShimAction::Warn(signal) => self.warn(signal),
+                ShimAction::KillAll => self.control.set_unkillable_pid(contain::kill_all(&self.spec.containment, self.rank)),
+                ShimAction::Record(outcome) => self.finish(outcome)?,
             }
         }
         Ok(())
@@ -233,13 +233,13 @@ impl Shim {
         let limits = &self.spec.limits;
         let held = limits::set_up(limits, &self.spec.cpus);
         if limits.must_close && held.iter().all(|group| group.of != Resource::Devices) {
-            return self.fail(Failure::of_node(
+            return self.fail(Failure::node_fault(
                 "the GPUs of other jobs can't be closed to it here, and it knows its own by their numbers alone".into(),
             ));
         }
-        let gauge = Gauge::new(limits.mem_mib, &held);
+        let gauge = UsageTracker::new(limits.mem_mib, &held);
         self.killed_before =
-            if held.iter().any(|group| group.of == Resource::Memory) { None } else { memory::killed() };
+            if held.iter().any(|group| group.of == Resource::Memory) { None } else { memory::kill_count() };
         self.set_alarm(self.deadline.at());
         let started = match self.spec.terminal {
             true => {
@@ -260,12 +260,12 @@ impl Shim {
         self.starting = Some(starting);
         if let Err(error) = self.deadline.enforce(self.spec.containment.clone()) {
             contain::kill_all(&self.spec.containment, self.rank);
-            return self.fail(Failure::of_node(format!("a thread for its deadline: {error}")));
+            return self.fail(Failure::node_fault(format!("a thread for its deadline: {error}")));
         }
         match writer {
-            Writer::Pipes(Sources { log: reader, files: None }) => {
+            Writer::Pipes(OutputPipes { log: reader, files: None }) => {
                 file_size::raise();
-                self.early = Some(Early { until: boot_ms() + EARLY_MS, reader, log, is_closed: false });
+                self.early = Some(DeferredOutput { until: boot_ms() + OUTPUT_THREAD_DELAY_MS, reader, log, is_closed: false });
                 Ok(())
             }
             writer => self.copy_output(writer, log),
@@ -274,15 +274,15 @@ impl Shim {
 
     /// Starts the thread for the output, unless the rank is young and has written nothing.
     fn copy_output_if_due(&mut self) -> io::Result<()> {
-        let is_due = |early: &mut Early| {
+        let is_due = |early: &mut DeferredOutput| {
             let mut pipe = [PollFd::new(&early.reader, PollFlags::IN)];
             let _ = poll(&mut pipe, Some(&Timespec::default()));
             early.is_closed = pipe[0].revents().contains(PollFlags::HUP);
             pipe[0].revents().contains(PollFlags::IN) || boot_ms() >= early.until
         };
         match self.early.take_if(is_due) {
-            Some(Early { reader, log, .. }) => {
-                self.copy_output(Writer::Pipes(Sources { log: reader, files: None }), log)
+            Some(DeferredOutput { reader, log, .. }) => {
+                self.copy_output(Writer::Pipes(OutputPipes { log: reader, files: None }), log)
             }
             None => Ok(()),
         }
@@ -291,7 +291,7 @@ impl Shim {
     fn copy_output(&mut self, writer: Writer, log: Log) -> io::Result<()> {
         let grace = Duration::from_millis(self.spec.grace_ms);
         let output = match writer {
-            Writer::Pipes(Sources { log: reader, files }) => {
+            Writer::Pipes(OutputPipes { log: reader, files }) => {
                 self.copy_to_files(files).and_then(|()| Output::start(reader, log))
             }
             Writer::Terminal(session) => Output::run(log, move |ends, log| session.serve(ends, log, grace)),
@@ -320,12 +320,12 @@ impl Shim {
 
     fn start_on_terminal(&self, held: &[Group]) -> Result<(Starting, Session), Failure> {
         let open = || -> io::Result<(Session, OwnedFd)> {
-            let listener = steps::link::open(&self.dir, &steps::name_of(0))?;
+            let listener = steps::link::open(&self.dir, &steps::socket_name(0))?;
             let (ours, theirs) = terminal::open(self.spec.user.as_ref())?;
-            Ok((Session::of_terminal(listener, 0, ours)?, theirs))
+            Ok((Session::from_terminal(listener, 0, ours)?, theirs))
         };
-        let (session, theirs) = open().map_err(|error| Failure::of_node(format!("terminal: {error}")))?;
-        let ends = Ends { input: None, output: theirs, errors: None, is_terminal: true, files: None };
+        let (session, theirs) = open().map_err(|error| Failure::node_fault(format!("terminal: {error}")))?;
+        let ends = ChildStdio { input: None, output: theirs, errors: None, is_terminal: true, files: None };
         let late = late_environment(&self.dir);
         let starting = rank::start_on(ends, &self.spec, held, late, self.container.as_ref(), Some(&self.deadline))?;
         Ok((starting, session))
@@ -335,14 +335,14 @@ impl Shim {
     fn look_at_start(&mut self) -> io::Result<()> {
         let Some(starting) = &self.starting else { return Ok(()) };
         match starting.answer(&self.spec) {
-            Answer::NotYet => Ok(()),
-            Answer::Runs => {
+            ExecResult::NotYet => Ok(()),
+            ExecResult::Runs => {
                 self.starting = None;
                 self.control.set_started_at(boot_ms());
                 self.ready(Phase::Started);
-                self.step(Seen::Started)
+                self.step(ShimEvent::Started)
             }
-            Answer::Failed(failure) => self.fail(failure),
+            ExecResult::Failed(failure) => self.fail(failure),
         }
     }
 
@@ -355,7 +355,7 @@ impl Shim {
     fn signal(&mut self, number: u8) {
         if let (Some(rank), Ok(signal)) = (self.rank, Signal::try_from(i32::from(number))) {
             let grace_ms = self.watch.next_wake().map_or(0, |killed_at| killed_at.saturating_sub(boot_ms()));
-            self.saving = Saving::begin(rank, signal, Duration::from_millis(grace_ms));
+            self.saving = GracefulStop::begin(rank, signal, Duration::from_millis(grace_ms));
             self.steps.stop();
         }
     }
@@ -383,12 +383,12 @@ impl Shim {
     /// outcome in the control page. There are no retries if the directory was removed. An outcome held in the page
     /// counts as success, so that the other ranks of the namespace go on.
     fn finish(&mut self, outcome: Outcome) -> io::Result<()> {
-        if let Some(Early { reader, log, .. }) = self.early.take() {
+        if let Some(DeferredOutput { reader, log, .. }) = self.early.take() {
             output::copy_rest(&reader, log);
         }
         let (outcome, last_line) = self.measured(outcome);
-        contain::dissolve(&self.spec.containment);
-        limits::dissolve(&limits::paths(&self.spec.limits, &self.spec.cpus));
+        contain::remove_cgroup(&self.spec.containment);
+        limits::remove_cgroups(&limits::paths(&self.spec.limits, &self.spec.cpus));
         if let Some((files, note)) = self.files.take() {
             // The file's reader has no other sign of why the output ends here.
             let cut_short = match &outcome {
@@ -400,24 +400,24 @@ impl Shim {
             };
             let _ = note.send(last_line.clone().unwrap_or_default() + cut_short);
             drop(note);
-            if !files.finish(OUTPUT_ENDS) {
+            if !files.finish(OUTPUT_DRAIN_TIMEOUT) {
                 self.note("\n[ares: output may be missing from the job's output file: writing it timed out]\n");
             }
         }
         if let Some(output) = self.output.take() {
-            output.finish(OUTPUT_ENDS);
+            output.finish(OUTPUT_DRAIN_TIMEOUT);
             last_line.iter().for_each(|line| self.note(line));
         }
         let is_own = matches!(&outcome, Outcome::Exited { cause: Cause::Own, used, .. } if !used.out_of_memory);
         let left = if is_own { std::mem::take(&mut self.left) } else { Vec::new() };
-        let ended = |outcome: &Outcome| Ended { outcome: outcome.clone(), wall_ms: wall_ms(), left: left.clone() };
+        let ended = |outcome: &Outcome| ExitRecord { outcome: outcome.clone(), wall_ms: wall_ms(), left: left.clone() };
         while let Err(error) = ended(&outcome).write(&self.dir) {
-            Held::put(outcome.clone(), &error, &self.control);
+            UnsavedOutcome::put(outcome.clone(), &error, &self.control);
             let removed = error.kind() == io::ErrorKind::NotFound;
             if removed || boot_ms() >= self.deadline.at() {
                 return if self.control.held().is_some() { Ok(()) } else { Err(error) };
             }
-            std::thread::sleep(RECORD_RETRY);
+            std::thread::sleep(RECORD_RETRY_DELAY);
         }
         self.ready(Phase::Ended);
         Ok(())
@@ -426,7 +426,7 @@ impl Shim {
     /// Adds what the rank used. Also returns the last line of its log, if memory was short: below its own limit, or on the machine
     /// while it failed.
     fn measured(&mut self, mut outcome: Outcome) -> (Outcome, Option<String>) {
-        let on_machine = || self.killed_before.and_then(|before| memory::killed()?.checked_sub(before));
+        let on_machine = || self.killed_before.and_then(|before| memory::kill_count()?.checked_sub(before));
         let Some(gauge) = &mut self.gauge else { return (outcome, None) };
         let mut last_line = None;
         if let Outcome::Exited { exit, cause, at, used } = &mut outcome {
@@ -434,8 +434,8 @@ impl Shim {
             used.run_ms = self.watch.started_at().map_or(0, |started_at| at.saturating_sub(started_at));
             let has_failed = *cause == Cause::Own && *exit != Exit::OK;
             last_line = match used.out_of_memory {
-                true => gauge.is_news().then(|| memory::told_limit(self.spec.limits.mem_mib)),
-                false if has_failed => gauge.killed().or_else(on_machine).and_then(memory::told),
+                true => gauge.newly_exceeded_limit().then(|| memory::limit_exceeded_message(self.spec.limits.mem_mib)),
+                false if has_failed => gauge.oom_kills().or_else(on_machine).and_then(memory::node_oom_message),
                 false => None,
             };
             // A command that succeeds without the process that was killed has done its work.
@@ -456,14 +456,14 @@ impl Shim {
     }
 
     /// Everything that ended since the last call.
-    fn reap(&mut self) -> io::Result<Vec<Seen>> {
+    fn reap(&mut self) -> io::Result<Vec<ShimEvent>> {
         let mut seen = Vec::new();
         loop {
             let (pid, exit) = match reap()? {
                 Reaped::Ended(pid, exit) => (pid, exit),
                 Reaped::NoneYet => return Ok(seen),
                 Reaped::AllGone => {
-                    seen.push(Seen::AllGone);
+                    seen.push(ShimEvent::AllGone);
                     return Ok(seen);
                 }
             };
@@ -481,25 +481,25 @@ impl Shim {
 
     /// What the watch is told of the end of the rank's own process. Processes that it left behind are killed, unless one
     /// may still pass on its output.
-    fn end_of_rank(&mut self, exit: Exit) -> Seen {
+    fn end_of_rank(&mut self, exit: Exit) -> ShimEvent {
         let group = self.rank.take();
         if self.watch.is_in_grace() {
-            return Seen::RankEnded(exit);
+            return ShimEvent::RankEnded(exit);
         }
         if !has_children() && !matches!(self.spec.containment, Containment::Cgroup(_)) {
-            return Seen::RankEnded(exit);
+            return ShimEvent::RankEnded(exit);
         }
         // Steps end with the command, and are nothing that it has left behind.
         let of_steps = self.steps.processes();
-        let left = contain::left().into_iter().filter(|left| !of_steps.contains(&left.pid));
+        let left = contain::leftover_processes().into_iter().filter(|left| !of_steps.contains(&left.pid));
         let (readers, others): (Vec<_>, Vec<_>) = left.partition(|left| left.reads_pipe);
-        self.left = others.into_iter().map(|left| left.name).take(LEFT_TOLD).collect();
+        self.left = others.into_iter().map(|left| left.name).take(MAX_LEFTOVER_NAMES).collect();
         if !readers.is_empty() {
-            return Seen::RankEndedBeforePipe(exit);
+            return ShimEvent::RankEndedBeforePipe(exit);
         }
         // The rank is reaped, so its number may soon be another process's: kill the group first.
         contain::kill_all(&self.spec.containment, group);
-        Seen::RankEnded(exit)
+        ShimEvent::RankEnded(exit)
     }
 
     /// Sleeps until `at`, a signal, or a wake by the agent.

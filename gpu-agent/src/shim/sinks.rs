@@ -20,15 +20,15 @@ use rustix::net::{
     SendFlags, SocketFlags, SocketType, recvmsg, sendmsg, socketpair,
 };
 
-use super::output::{self, CHUNK, Log};
+use super::output::{self, CHUNK_BYTES, Log};
 use super::record::User;
-use crate::user_rights::with_rights_of;
+use crate::user_rights::as_user;
 
 /// Longest name of a file that is told.
-const NAME: usize = 4 << 10;
+const MAX_NAME_BYTES: usize = 4 << 10;
 
 /// The way by which files come to the shim: its own end, and that of the rank's process.
-pub fn way() -> io::Result<(OwnedFd, OwnedFd)> {
+pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
@@ -40,12 +40,12 @@ pub fn hand_over(way: &OwnedFd, file: &File, path: &Path) -> io::Result<OwnedFd>
     let mut control = SendAncillaryBuffer::new(&mut space);
     control.push(SendAncillaryMessage::ScmRights(&both));
     let name = path.as_os_str().as_bytes();
-    sendmsg(way, &[IoSlice::new(&name[..name.len().min(NAME)])], &mut control, SendFlags::NOSIGNAL)?;
+    sendmsg(way, &[IoSlice::new(&name[..name.len().min(MAX_NAME_BYTES)])], &mut control, SendFlags::NOSIGNAL)?;
     Ok(writer)
 }
 
 /// A pipe of the rank, and the file for what comes out of it.
-struct Flow {
+struct Redirection {
     /// `None` once all writers have closed it.
     from: Option<OwnedFd>,
     to: Target,
@@ -58,10 +58,10 @@ struct Target {
     is_closed: bool,
 }
 
-impl Flow {
+impl Redirection {
     /// The next one that is handed over. `None` = there are no more: the rank's process has become its command, or is gone.
     fn receive(way: &OwnedFd) -> Option<Self> {
-        let mut name = [0_u8; NAME];
+        let mut name = [0_u8; MAX_NAME_BYTES];
         let mut space = [MaybeUninit::uninit(); cmsg_space!(ScmRights(2))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let received =
@@ -82,12 +82,12 @@ impl Flow {
 impl Target {
     /// Returns how many bytes were written, and why the rest was not.
     fn write(&mut self, data: &[u8], user: Option<&User>) -> (usize, Option<io::Error>) {
-        with_rights_of(user, || output::write_to(&mut self.file, data)).unwrap_or_else(|error| (0, Some(error)))
+        as_user(user, || output::write_to(&mut self.file, data)).unwrap_or_else(|error| (0, Some(error)))
     }
 
     /// Makes the output durable. Network file systems may report a failed write only now.
     fn sync(&self, user: Option<&User>, log: &mut Log) {
-        let synced = with_rights_of(user, || output::sync(&self.file));
+        let synced = as_user(user, || output::sync(&self.file));
         if let Err(error) | Ok(Err(error)) = synced {
             log.take(format!("\n[ares: output may be missing from {}: {error}]\n", self.name).as_bytes());
         }
@@ -109,8 +109,8 @@ impl Target {
 /// Copies what the rank writes for files of its user, until all its processes have closed the pipes, or `ends` is closed. What
 /// a file does not take goes to the log. `notes`: lines of Ares for the end of the file of errors, which comes last.
 pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String>, user: Option<&User>) {
-    let mut flows: Vec<Flow> = iter::from_fn(|| Flow::receive(way)).collect();
-    let mut buffer = vec![0; CHUNK];
+    let mut flows: Vec<Redirection> = iter::from_fn(|| Redirection::receive(way)).collect();
+    let mut buffer = vec![0; CHUNK_BYTES];
     while flows.iter().any(|flow| flow.from.is_some()) {
         let mut fds = vec![PollFd::new(ends, PollFlags::IN)];
         fds.extend(flows.iter().filter_map(|flow| flow.from.as_ref()).map(|from| PollFd::new(from, PollFlags::IN)));
@@ -119,7 +119,7 @@ pub fn copy(way: &OwnedFd, ends: &OwnedFd, mut log: Log, notes: &Receiver<String
         }
         let is_over = !fds[0].revents().is_empty();
         drop(fds);
-        for Flow { from, to } in &mut flows {
+        for Redirection { from, to } in &mut flows {
             from.take_if(|from| output::drain(from, &mut buffer, |data| to.take(data, user, &mut log)));
         }
         if is_over {
@@ -148,7 +148,7 @@ mod tests {
     fn a_file_gets_what_is_written_and_the_log_what_the_file_refuses() {
         let dir = tempfile::tempdir().unwrap();
         let (path, log) = (dir.path().join("out"), dir.path().join("log"));
-        let (ours, theirs) = way().unwrap();
+        let (ours, theirs) = socket_pair().unwrap();
         let full = Path::new("/dev/full");
         let mut writers: Vec<File> = Vec::new();
         for path in [path.as_path(), full] {

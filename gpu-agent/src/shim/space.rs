@@ -11,36 +11,36 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 /// A bound: this many percent of the disk, but at most this many bytes.
-type Bound = (u64, u64);
+type Threshold = (u64, u64);
 
 /// Old output is removed until this much is free.
-const COMFORTABLE: Bound = (12, 24 * GIB);
+const GC_TARGET: Threshold = (12, 24 * GIB);
 /// Below this the disk is short, and old output is removed.
-const SHORT: Bound = (10, 20 * GIB);
+const GC_TRIGGER: Threshold = (10, 20 * GIB);
 /// Below this the machine takes no new work, until twice as much is free.
-const FULL: Bound = (3, GIB);
+const FULL: Threshold = (3, GIB);
 /// Below this no output of ranks is kept: the rest is reserved for exit records.
-const FOR_RECORDS: Bound = (1, 100 * MIB);
+const FOR_RECORDS: Threshold = (1, 100 * MIB);
 
 /// What a full disk has run out of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum Shortage {
     Room,
     Inodes,
 }
 
-impl Lack {
+impl Shortage {
     /// The words behind "the disk".
-    pub fn told(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
-            Lack::Room => "is full",
-            Lack::Inodes => "is out of inodes, which df -i shows",
+            Shortage::Room => "is full",
+            Shortage::Inodes => "is out of inodes, which df -i shows",
         }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
+pub struct DiskSpace {
     pub free: u64,
     pub size: u64,
     /// Files that can still be made, and the total; 0 = the file system does not count them.
@@ -48,8 +48,8 @@ pub struct Space {
     pub files: u64,
 }
 
-impl Space {
-    pub fn of(file: impl AsFd) -> io::Result<Self> {
+impl DiskSpace {
+    pub fn for_file(file: impl AsFd) -> io::Result<Self> {
         Ok(Self::from(fstatvfs(file)?))
     }
 
@@ -58,7 +58,7 @@ impl Space {
     }
 
     /// Bytes missing to the bound; 0 = enough are free. A file system that reports no size counts as having room.
-    fn missing(&self, (percent, most): Bound) -> u64 {
+    fn missing(&self, (percent, most): Threshold) -> u64 {
         (self.size / 100 * percent).min(most).saturating_sub(self.free)
     }
 
@@ -68,22 +68,22 @@ impl Space {
 
     /// Bytes to free if the disk is short.
     pub fn to_free(&self) -> Option<u64> {
-        let short = self.missing(SHORT) > 0 || self.lacks_files(SHORT.0);
-        short.then(|| self.missing(COMFORTABLE).max(1))
+        let short = self.missing(GC_TRIGGER) > 0 || self.lacks_files(GC_TRIGGER.0);
+        short.then(|| self.missing(GC_TARGET).max(1))
     }
 
     /// Inodes to free if the disk is short of them.
     pub fn inodes_to_free(&self) -> u64 {
-        if self.lacks_files(SHORT.0) { self.files / 100 * COMFORTABLE.0 - self.free_files } else { 0 }
+        if self.lacks_files(GC_TRIGGER.0) { self.files / 100 * GC_TARGET.0 - self.free_files } else { 0 }
     }
 
     /// What keeps the machine from new work. `before`: the last answer, so that it does not flap.
-    pub fn lacks(&self, before: Option<Lack>) -> Option<Lack> {
+    pub fn shortage(&self, before: Option<Shortage>) -> Option<Shortage> {
         let times = |lack| if before == Some(lack) { 2 } else { 1 };
         let (percent, most) = FULL;
-        let (room, inodes) = (times(Lack::Room), times(Lack::Inodes));
-        let lacks_room = (self.missing((room * percent, room * most)) > 0).then_some(Lack::Room);
-        lacks_room.or_else(|| self.lacks_files(inodes * percent).then_some(Lack::Inodes))
+        let (room, inodes) = (times(Shortage::Room), times(Shortage::Inodes));
+        let lacks_room = (self.missing((room * percent, room * most)) > 0).then_some(Shortage::Room);
+        lacks_room.or_else(|| self.lacks_files(inodes * percent).then_some(Shortage::Inodes))
     }
 
     /// Bytes of output that each of `processes` new ranks may keep, so that no job fills the disk: at most a tenth of
@@ -100,7 +100,7 @@ impl Space {
     }
 }
 
-impl From<StatVfs> for Space {
+impl From<StatVfs> for DiskSpace {
     fn from(stat: StatVfs) -> Self {
         Self {
             free: stat.f_bavail * stat.f_frsize,
@@ -115,16 +115,16 @@ impl From<StatVfs> for Space {
 mod tests {
     use super::*;
 
-    fn space(size: u64, free: u64) -> Space {
-        Space { free, size, free_files: 0, files: 0 }
+    fn space(size: u64, free: u64) -> DiskSpace {
+        DiskSpace { free, size, free_files: 0, files: 0 }
     }
 
     #[test]
     fn a_disk_is_short_then_full_then_closed_to_output() {
         for size in [8 * MIB, 100 * GIB, 20_000 * GIB] {
-            let states = [SHORT, FULL, FOR_RECORDS].map(|(percent, most)| {
+            let states = [GC_TRIGGER, FULL, FOR_RECORDS].map(|(percent, most)| {
                 let space = space(size, (size / 100 * percent).min(most) - 1);
-                (space.to_free().is_some(), space.lacks(None) == Some(Lack::Room), !space.takes_output())
+                (space.to_free().is_some(), space.shortage(None) == Some(Shortage::Room), !space.takes_output())
             });
             assert_eq!(states, [(true, false, false), (true, true, false), (true, true, true)], "{size}");
         }
@@ -134,8 +134,8 @@ mod tests {
     #[test]
     fn a_full_disk_is_so_until_there_is_twice_the_room() {
         let half = space(100 * GIB, GIB + GIB / 2);
-        assert_eq!((half.lacks(None), half.lacks(Some(Lack::Room))), (None, Some(Lack::Room)));
-        assert_eq!(half.lacks(Some(Lack::Inodes)), None, "there is room, and there are inodes again");
+        assert_eq!((half.shortage(None), half.shortage(Some(Shortage::Room))), (None, Some(Shortage::Room)));
+        assert_eq!(half.shortage(Some(Shortage::Inodes)), None, "there is room, and there are inodes again");
     }
 
     #[test]
@@ -148,8 +148,8 @@ mod tests {
 
     #[test]
     fn inodes_run_out_too() {
-        let space = Space { free_files: 10, files: 10_000, ..space(GIB, GIB) };
-        assert!(space.lacks(None) == Some(Lack::Inodes) && space.to_free().is_some());
-        assert!(Lack::Inodes.told().contains("df -i"));
+        let space = DiskSpace { free_files: 10, files: 10_000, ..space(GIB, GIB) };
+        assert!(space.shortage(None) == Some(Shortage::Inodes) && space.to_free().is_some());
+        assert!(Shortage::Inodes.description().contains("df -i"));
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 
 use rustix::process::{PrctlMmMap, configure_virtual_memory_map};
 
-use super::record::fields;
+use super::record::stat_fields;
 use crate::kernel_text;
 
 /// The fields of /proc/self/stat from the third on. The kernel takes a new command line only with all else that it knows of the
@@ -13,9 +13,9 @@ use crate::kernel_text;
 pub struct Title(Vec<u64>);
 
 impl Title {
-    pub fn of_self() -> io::Result<Self> {
+    pub fn current() -> io::Result<Self> {
         let stat = kernel_text::read("/proc/self/stat")?;
-        Ok(Self(fields(&stat).map(|field| field.parse().unwrap_or(0)).collect()))
+        Ok(Self(stat_fields(&stat).map(|field| field.parse().unwrap_or(0)).collect()))
     }
 
     /// Fails on a kernel without CONFIG_CHECKPOINT_RESTORE.

@@ -16,12 +16,12 @@ use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork, setsid};
 
 use super::inside::Container;
-use super::order::{Order, node_fault, record as write_record, take_stdout, wait_until_ready, watch_over};
+use super::order::{RankLaunch, node_fault, record as write_record, take_stdout, wait_until_ready, supervise};
 use super::record::{self, Spec};
 use super::{contain, pid_range};
 
 /// Argument before `LOCK DIR` of each rank; LOCK is a descriptor's number.
-pub const TOGETHER: &str = "--together";
+pub const SHARED_NAMESPACE_FLAG: &str = "--together";
 
 pub fn launch(args: &[OsString]) -> io::Result<()> {
     let mut input = Some(take_stdout()?);
@@ -39,15 +39,15 @@ pub fn launch(args: &[OsString]) -> io::Result<()> {
     let order = |(dir, lock): (PathBuf, OwnedFd)| {
         let spec = Spec::take(&dir)?;
         let input = if spec.input { input.take() } else { None };
-        Ok(Order { dir, lock, container: Container::of(&spec)?, spec, input })
+        Ok(RankLaunch { dir, lock, container: Container::from_spec(&spec)?, spec, input })
     };
-    let orders: Vec<Order> = match ranks.into_iter().map(order).collect() {
+    let orders: Vec<RankLaunch> = match ranks.into_iter().map(order).collect() {
         Ok(orders) => orders,
         Err(error) => return failed(error),
     };
     drop(input);
     let separated =
-        orders.first().map_or(Ok(()), |order| contain::separate(&order.spec.containment, order.container.as_ref()));
+        orders.first().map_or(Ok(()), |order| contain::unshare_namespaces(&order.spec.containment, order.container.as_ref()));
     if let Err(error) = separated {
         return failed(error);
     }
@@ -68,15 +68,15 @@ pub fn launch(args: &[OsString]) -> io::Result<()> {
 }
 
 /// The first process of the namespace.
-fn init(orders: Vec<Order>, told: OwnedFd) -> io::Result<()> {
+fn init(orders: Vec<RankLaunch>, told: OwnedFd) -> io::Result<()> {
     let _ = setsid();
     // The agent knows processes by their numbers outside the namespace, so the outer /proc stays open.
     let outside = File::open("/proc")?;
     let proc = PathBuf::from(format!("/proc/self/fd/{}", outside.as_raw_fd()));
     let Some(first) = orders.first() else { return Ok(()) };
-    let prepared = record::Pid::of_self(Path::new("/proc")).and_then(|me| {
+    let prepared = record::Pid::current(Path::new("/proc")).and_then(|me| {
         me.write_as(first.dir.parent().unwrap_or(&first.dir), record::INIT)?;
-        contain::settle(&first.spec.containment)?;
+        contain::init_supervisor(&first.spec.containment)?;
         Ok(pid_range::assign(me.number))
     });
     let _pids = match prepared {
@@ -95,7 +95,7 @@ fn init(orders: Vec<Order>, told: OwnedFd) -> io::Result<()> {
                 // Close the other ranks' locks: each belongs to its own shim.
                 drop(orders);
                 let told = told.try_clone()?;
-                std::process::exit(i32::from(watch_over(order, told, &proc).is_err()))
+                std::process::exit(i32::from(supervise(order, told, &proc).is_err()))
             }
         }
     }

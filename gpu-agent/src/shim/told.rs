@@ -13,7 +13,7 @@ const DEADLINE: u64 = (1 << 48) - 1;
 
 /// The kernel's `siginfo_t` of a signal with a value.
 #[repr(C)]
-struct Info {
+struct SigInfo {
     signal: i32,
     errno: i32,
     code: i32,
@@ -25,8 +25,8 @@ struct Info {
 }
 
 /// `deadline`: ms of CLOCK_BOOTTIME.
-pub fn tell(shim: impl AsFd, deadline: u64) -> io::Result<()> {
-    let info = Info {
+pub fn send(shim: impl AsFd, deadline: u64) -> io::Result<()> {
+    let info = SigInfo {
         signal: libc::SIGUSR1,
         errno: 0,
         code: libc::SI_QUEUE,
@@ -49,4 +49,4 @@ pub fn deadline(info: &signalfd_siginfo) -> Option<u64> {
     (is_it && info.ssi_ptr & !DEADLINE == MARK).then_some(info.ssi_ptr & DEADLINE)
 }
 
-const _: () = assert!(size_of::<Info>() == 128);
+const _: () = assert!(size_of::<SigInfo>() == 128);

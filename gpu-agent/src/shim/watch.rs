@@ -11,21 +11,21 @@
 use planted::{Bug, planted};
 
 use super::control::Stop;
-use super::record::{Cause, Exit, Outcome, Used, Warning};
+use super::record::{Cause, Exit, Outcome, ResourceUsage, Warning};
 
 pub const SIGTERM: u8 = 15;
 /// A shutdown signals a rank and its shim together. If the rank ended this shortly before its shim was signalled, it
 /// did not end by itself.
-const TOGETHER_MS: u64 = 1_000;
+const SHUTDOWN_WINDOW_MS: u64 = 1_000;
 /// First wait before SIGKILL is sent again; doubles up to the maximum, since a process can hang in the kernel for long.
-const DRAIN_FIRST_MS: u64 = 20;
-const DRAIN_MAX_MS: u64 = 1_000;
+const INITIAL_KILL_INTERVAL_MS: u64 = 20;
+const MAX_KILL_INTERVAL_MS: u64 = 1_000;
 /// How long what passes on the rank's last output may take on a busy machine.
-const PASSES_ON_MS: u64 = 2_000;
+const OUTPUT_DRAIN_TIMEOUT_MS: u64 = 2_000;
 
 /// What the shim saw.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum ShimEvent {
     /// The control page, read after a wake or when the timer fired.
     Page { deadline: u64, stop: Option<Stop>, open: bool },
     /// The rank's command runs.
@@ -42,7 +42,7 @@ pub enum Seen {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Do {
+pub enum ShimAction {
     Start,
     /// Signal the rank's process group, in the order of `saving.rs`.
     Signal(u8),
@@ -74,7 +74,7 @@ enum Stage {
 
 /// One rank under watch.
 #[derive(Clone, Debug)]
-pub struct Watch {
+pub struct ShimCore {
     grace_ms: u64,
     limit_ms: u64,
     started_at: Option<u64>,
@@ -89,7 +89,7 @@ pub struct Watch {
     warned_of: u64,
 }
 
-impl Watch {
+impl ShimCore {
     /// `grace_ms`: time between SIGTERM and SIGKILL; `limit_ms`: 0 = no limit.
     pub fn new(grace_ms: u64, limit_ms: u64) -> Self {
         Self {
@@ -137,10 +137,10 @@ impl Watch {
         matches!(self.stage, Stage::Ending { .. })
     }
 
-    pub fn step(&mut self, seen: Seen, now: u64) -> Vec<Do> {
+    pub fn step(&mut self, seen: ShimEvent, now: u64) -> Vec<ShimAction> {
         match seen {
-            Seen::Page { deadline, stop, open } => self.page(deadline, stop, open, now),
-            Seen::Started => {
+            ShimEvent::Page { deadline, stop, open } => self.page(deadline, stop, open, now),
+            ShimEvent::Started => {
                 // A rank that was killed before its command ran stays killed.
                 if self.stage == Stage::Starting {
                     self.stage = Stage::Running;
@@ -148,31 +148,31 @@ impl Watch {
                 }
                 Vec::new()
             }
-            Seen::RankEnded(exit) | Seen::RankEndedBeforePipe(exit) => {
+            ShimEvent::RankEnded(exit) | ShimEvent::RankEndedBeforePipe(exit) => {
                 self.exit = Some(exit);
                 self.ended_at = now;
                 match self.stage {
                     Stage::Draining { .. } | Stage::Ending { .. } => Vec::new(),
-                    _ if matches!(seen, Seen::RankEndedBeforePipe(_)) => {
-                        let again_at = now.saturating_add(PASSES_ON_MS).min(self.deadline);
-                        self.stage = Stage::Draining { again_at, wait: DRAIN_FIRST_MS };
+                    _ if matches!(seen, ShimEvent::RankEndedBeforePipe(_)) => {
+                        let again_at = now.saturating_add(OUTPUT_DRAIN_TIMEOUT_MS).min(self.deadline);
+                        self.stage = Stage::Draining { again_at, wait: INITIAL_KILL_INTERVAL_MS };
                         Vec::new()
                     }
                     _ => self.kill(now),
                 }
             }
-            Seen::AllGone => match (self.stage, self.exit) {
+            ShimEvent::AllGone => match (self.stage, self.exit) {
                 (Stage::Draining { .. } | Stage::Ending { .. }, Some(exit)) => {
                     self.stage = Stage::Over;
-                    vec![Do::Record(Outcome::Exited { exit, cause: self.cause, at: now, used: Used::default() })]
+                    vec![ShimAction::Record(Outcome::Exited { exit, cause: self.cause, at: now, used: ResourceUsage::default() })]
                 }
                 _ => Vec::new(),
             },
-            Seen::Signalled => self.signalled(now),
+            ShimEvent::Signalled => self.signalled(now),
         }
     }
 
-    fn page(&mut self, deadline: u64, stop: Option<Stop>, open: bool, now: u64) -> Vec<Do> {
+    fn page(&mut self, deadline: u64, stop: Option<Stop>, open: bool, now: u64) -> Vec<ShimAction> {
         let deadline = if planted(Bug::ShimTrustsAgent) { deadline.saturating_add(1 << 40) } else { deadline };
         self.deadline = deadline;
         let asked = if stop == self.stop { None } else { stop };
@@ -180,11 +180,11 @@ impl Watch {
         match self.stage {
             Stage::Waiting if stop.is_some() || now >= deadline => {
                 self.stage = Stage::Over;
-                vec![Do::Record(Outcome::NeverStarted)]
+                vec![ShimAction::Record(Outcome::NeverStarted)]
             }
             Stage::Waiting if open => {
                 self.stage = Stage::Starting;
-                vec![Do::Start]
+                vec![ShimAction::Start]
             }
             Stage::Starting if stop.is_some() => {
                 self.blame(Cause::Stopped);
@@ -201,20 +201,20 @@ impl Watch {
                 if now >= kill_at { self.kill(now) } else { Vec::new() }
             }
             Stage::Draining { again_at, wait } if now >= again_at => {
-                let wait = (wait * 2).min(DRAIN_MAX_MS);
+                let wait = (wait * 2).min(MAX_KILL_INTERVAL_MS);
                 self.stage = Stage::Draining { again_at: now + wait, wait };
-                vec![Do::KillAll]
+                vec![ShimAction::KillAll]
             }
             _ => Vec::new(),
         }
     }
 
     /// The rank's work was cut off, whatever its exit code says, so the cause is the interruption.
-    fn signalled(&mut self, now: u64) -> Vec<Do> {
+    fn signalled(&mut self, now: u64) -> Vec<ShimAction> {
         match self.stage {
             Stage::Waiting => {
                 self.stage = Stage::Over;
-                vec![Do::Record(Outcome::NeverStarted)]
+                vec![ShimAction::Record(Outcome::NeverStarted)]
             }
             Stage::Starting => {
                 self.blame(Cause::Interrupted);
@@ -223,9 +223,9 @@ impl Watch {
             Stage::Running => {
                 self.blame(Cause::Interrupted);
                 self.stage = Stage::Ending { kill_at: now.saturating_add(self.grace_ms) };
-                vec![Do::Signal(SIGTERM)]
+                vec![ShimAction::Signal(SIGTERM)]
             }
-            Stage::Draining { .. } if now < self.ended_at.saturating_add(TOGETHER_MS) => {
+            Stage::Draining { .. } if now < self.ended_at.saturating_add(SHUTDOWN_WINDOW_MS) => {
                 self.blame(Cause::Interrupted);
                 Vec::new()
             }
@@ -234,7 +234,7 @@ impl Watch {
     }
 
     /// Tells a running rank to end after a stop, at its time limit, or one grace before its lease ends.
-    fn end_if_due(&mut self, now: u64) -> Vec<Do> {
+    fn end_if_due(&mut self, now: u64) -> Vec<ShimAction> {
         let (cause, signal, kill_at) = if let Some(stop) = self.stop {
             (Cause::Stopped, stop.signal, now.saturating_add(stop.grace_ms))
         } else if self.limit_at().is_some_and(|at| now >= at) {
@@ -243,13 +243,13 @@ impl Watch {
             (Cause::LeaseEnd, SIGTERM, self.deadline)
         } else if self.warn_at().is_some_and(|at| now >= at) {
             self.warned_of = self.limit_at().unwrap_or(0);
-            return vec![Do::Warn(self.warning.signal)];
+            return vec![ShimAction::Warn(self.warning.signal)];
         } else {
             return Vec::new();
         };
         self.blame(cause);
         self.stage = Stage::Ending { kill_at };
-        vec![Do::Signal(signal)]
+        vec![ShimAction::Signal(signal)]
     }
 
     /// The first cause stands.
@@ -259,9 +259,9 @@ impl Watch {
         }
     }
 
-    fn kill(&mut self, now: u64) -> Vec<Do> {
-        self.stage = Stage::Draining { again_at: now + DRAIN_FIRST_MS, wait: DRAIN_FIRST_MS };
-        vec![Do::KillAll]
+    fn kill(&mut self, now: u64) -> Vec<ShimAction> {
+        self.stage = Stage::Draining { again_at: now + INITIAL_KILL_INTERVAL_MS, wait: INITIAL_KILL_INTERVAL_MS };
+        vec![ShimAction::KillAll]
     }
 
     /// When the page must be read again at the latest; `None` = the watch is over.
@@ -288,40 +288,40 @@ mod tests {
     const OK: Exit = Exit { code: 0, signal: 0 };
     const KILLED: Exit = Exit { code: 0, signal: 9 };
 
-    fn page(deadline: u64) -> Seen {
-        Seen::Page { deadline, stop: None, open: true }
+    fn page(deadline: u64) -> ShimEvent {
+        ShimEvent::Page { deadline, stop: None, open: true }
     }
 
-    fn stopped(deadline: u64, grace_ms: u64) -> Seen {
-        Seen::Page { deadline, stop: Some(Stop { signal: SIGTERM, grace_ms }), open: true }
+    fn stopped(deadline: u64, grace_ms: u64) -> ShimEvent {
+        ShimEvent::Page { deadline, stop: Some(Stop { signal: SIGTERM, grace_ms }), open: true }
     }
 
-    fn running(grace: u64, limit: u64, deadline: u64) -> Watch {
-        let mut watch = Watch::new(grace, limit);
-        assert_eq!(watch.step(page(deadline), 0), vec![Do::Start]);
-        watch.step(Seen::Started, 0);
+    fn running(grace: u64, limit: u64, deadline: u64) -> ShimCore {
+        let mut watch = ShimCore::new(grace, limit);
+        assert_eq!(watch.step(page(deadline), 0), vec![ShimAction::Start]);
+        watch.step(ShimEvent::Started, 0);
         watch
     }
 
     #[test]
     fn a_rank_that_ends_by_itself_is_recorded_once_all_its_processes_are_gone() {
         let mut watch = running(5_000, 0, 100_000);
-        assert_eq!(watch.step(Seen::RankEnded(OK), 10), vec![Do::KillAll]);
-        let record = Do::Record(Outcome::Exited { exit: OK, cause: Cause::Own, at: 11, used: Used::default() });
-        assert_eq!(watch.step(Seen::AllGone, 11), vec![record]);
+        assert_eq!(watch.step(ShimEvent::RankEnded(OK), 10), vec![ShimAction::KillAll]);
+        let record = ShimAction::Record(Outcome::Exited { exit: OK, cause: Cause::Own, at: 11, used: ResourceUsage::default() });
+        assert_eq!(watch.step(ShimEvent::AllGone, 11), vec![record]);
         assert_eq!(watch.next_wake(), None);
     }
 
     #[test]
     fn what_passes_on_the_last_output_has_a_moment_and_never_more_than_the_lease() {
-        for (deadline, kill_at) in [(100_000, 10 + PASSES_ON_MS), (1_000, 1_000)] {
+        for (deadline, kill_at) in [(100_000, 10 + OUTPUT_DRAIN_TIMEOUT_MS), (1_000, 1_000)] {
             let mut watch = running(0, 0, deadline);
-            assert_eq!(watch.step(Seen::RankEndedBeforePipe(OK), 10), vec![]);
+            assert_eq!(watch.step(ShimEvent::RankEndedBeforePipe(OK), 10), vec![]);
             assert_eq!(watch.next_wake(), Some(kill_at));
             assert_eq!(watch.step(page(deadline), kill_at - 1), vec![]);
-            assert_eq!(watch.clone().step(page(deadline), kill_at), vec![Do::KillAll]);
-            let record = Do::Record(Outcome::Exited { exit: OK, cause: Cause::Own, at: 11, used: Used::default() });
-            assert_eq!(watch.step(Seen::AllGone, 11), vec![record], "as soon as it is through");
+            assert_eq!(watch.clone().step(page(deadline), kill_at), vec![ShimAction::KillAll]);
+            let record = ShimAction::Record(Outcome::Exited { exit: OK, cause: Cause::Own, at: 11, used: ResourceUsage::default() });
+            assert_eq!(watch.step(ShimEvent::AllGone, 11), vec![record], "as soon as it is through");
         }
     }
 
@@ -330,13 +330,13 @@ mod tests {
         let mut watch = running(5_000, 0, 20_000);
         assert_eq!(watch.next_wake(), Some(15_000));
         assert_eq!(watch.step(page(20_000), 14_999), vec![]);
-        assert_eq!(watch.step(page(20_000), 15_000), vec![Do::Signal(SIGTERM)]);
+        assert_eq!(watch.step(page(20_000), 15_000), vec![ShimAction::Signal(SIGTERM)]);
         assert_eq!(watch.next_wake(), Some(20_000));
-        assert_eq!(watch.step(page(20_000), 20_000), vec![Do::KillAll]);
-        watch.step(Seen::RankEnded(KILLED), 20_001);
+        assert_eq!(watch.step(page(20_000), 20_000), vec![ShimAction::KillAll]);
+        watch.step(ShimEvent::RankEnded(KILLED), 20_001);
         let record =
-            Do::Record(Outcome::Exited { exit: KILLED, cause: Cause::LeaseEnd, at: 20_002, used: Used::default() });
-        assert_eq!(watch.step(Seen::AllGone, 20_002), vec![record]);
+            ShimAction::Record(Outcome::Exited { exit: KILLED, cause: Cause::LeaseEnd, at: 20_002, used: ResourceUsage::default() });
+        assert_eq!(watch.step(ShimEvent::AllGone, 20_002), vec![record]);
     }
 
     #[test]
@@ -350,7 +350,7 @@ mod tests {
     fn a_rank_that_was_told_to_end_is_killed_even_when_its_lease_is_extended() {
         let mut watch = running(5_000, 0, 20_000);
         watch.step(page(20_000), 15_000);
-        assert_eq!(watch.step(page(90_000), 20_000), vec![Do::KillAll]);
+        assert_eq!(watch.step(page(90_000), 20_000), vec![ShimAction::KillAll]);
     }
 
     #[test]
@@ -362,37 +362,37 @@ mod tests {
         watch.limit(0);
         assert_eq!(watch.next_wake(), Some(95_000));
         watch.limit(10_000);
-        assert_eq!(watch.step(page(100_000), 20_000), vec![Do::Signal(SIGTERM)]);
+        assert_eq!(watch.step(page(100_000), 20_000), vec![ShimAction::Signal(SIGTERM)]);
         watch.limit(60_000);
-        assert_eq!(watch.step(page(100_000), 25_000), vec![Do::KillAll]);
+        assert_eq!(watch.step(page(100_000), 25_000), vec![ShimAction::KillAll]);
     }
 
     #[test]
     fn a_rank_is_warned_once_of_each_time_limit() {
-        let mut watch = Watch::new(5_000, 60_000).warn(Warning { signal: 12, before_ms: 10_000 });
+        let mut watch = ShimCore::new(5_000, 60_000).warn(Warning { signal: 12, before_ms: 10_000 });
         watch.step(page(900_000), 0);
-        watch.step(Seen::Started, 0);
+        watch.step(ShimEvent::Started, 0);
         assert_eq!(watch.next_wake(), Some(50_000));
-        assert_eq!(watch.step(page(900_000), 50_000), vec![Do::Warn(12)]);
+        assert_eq!(watch.step(page(900_000), 50_000), vec![ShimAction::Warn(12)]);
         assert_eq!(watch.step(page(900_000), 50_001), vec![]);
         assert_eq!(watch.next_wake(), Some(60_000));
         watch.limit(90_000);
-        assert_eq!(watch.step(page(900_000), 80_000), vec![Do::Warn(12)]);
-        assert_eq!(watch.step(page(900_000), 90_000), vec![Do::Signal(SIGTERM)]);
+        assert_eq!(watch.step(page(900_000), 80_000), vec![ShimAction::Warn(12)]);
+        assert_eq!(watch.step(page(900_000), 90_000), vec![ShimAction::Signal(SIGTERM)]);
     }
 
     #[test]
     fn a_machine_that_slept_past_the_deadline_kills_at_once() {
         let mut watch = running(5_000, 0, 20_000);
-        assert_eq!(watch.step(page(20_000), 400_000), vec![Do::KillAll]);
+        assert_eq!(watch.step(page(20_000), 400_000), vec![ShimAction::KillAll]);
     }
 
     #[test]
     fn a_stop_signals_and_kills_after_its_grace() {
         let mut watch = running(5_000, 0, 100_000);
-        assert_eq!(watch.step(stopped(100_000, 2_000), 50), vec![Do::Signal(SIGTERM)]);
+        assert_eq!(watch.step(stopped(100_000, 2_000), 50), vec![ShimAction::Signal(SIGTERM)]);
         assert_eq!(watch.next_wake(), Some(2_050));
-        assert_eq!(watch.step(stopped(100_000, 2_000), 2_050), vec![Do::KillAll]);
+        assert_eq!(watch.step(stopped(100_000, 2_000), 2_050), vec![ShimAction::KillAll]);
     }
 
     #[test]
@@ -401,44 +401,44 @@ mod tests {
         for (wait, saved) in [(1_500, true), (2_050, false)] {
             let mut watch = running(5_000, 0, 100_000);
             watch.step(stopped(100_000, 2_000), 50);
-            assert_eq!(watch.step(Seen::RankEnded(shell), 51), vec![]);
+            assert_eq!(watch.step(ShimEvent::RankEnded(shell), 51), vec![]);
             assert_eq!(watch.next_wake(), Some(2_050));
             if !saved {
-                assert_eq!(watch.step(stopped(100_000, 2_000), wait), vec![Do::KillAll]);
+                assert_eq!(watch.step(stopped(100_000, 2_000), wait), vec![ShimAction::KillAll]);
             }
             let record =
-                Do::Record(Outcome::Exited { exit: shell, cause: Cause::Stopped, at: wait, used: Used::default() });
-            assert_eq!(watch.step(Seen::AllGone, wait), vec![record]);
+                ShimAction::Record(Outcome::Exited { exit: shell, cause: Cause::Stopped, at: wait, used: ResourceUsage::default() });
+            assert_eq!(watch.step(ShimEvent::AllGone, wait), vec![record]);
         }
     }
 
     #[test]
     fn a_signal_to_the_shim_is_a_cause_of_its_own_whatever_the_exit_code() {
-        let record = |exit, cause, at| vec![Do::Record(Outcome::Exited { exit, cause, at, used: Used::default() })];
+        let record = |exit, cause, at| vec![ShimAction::Record(Outcome::Exited { exit, cause, at, used: ResourceUsage::default() })];
         let mut watch = running(5_000, 0, 100_000);
-        assert_eq!(watch.step(Seen::Signalled, 100), vec![Do::Signal(SIGTERM)]);
+        assert_eq!(watch.step(ShimEvent::Signalled, 100), vec![ShimAction::Signal(SIGTERM)]);
         assert_eq!(watch.next_wake(), Some(5_100));
-        watch.step(Seen::RankEnded(OK), 200);
-        assert_eq!(watch.step(Seen::AllGone, 200), record(OK, Cause::Interrupted, 200));
+        watch.step(ShimEvent::RankEnded(OK), 200);
+        assert_eq!(watch.step(ShimEvent::AllGone, 200), record(OK, Cause::Interrupted, 200));
 
         // Both were signalled, and the rank ended first.
         let mut together = running(5_000, 0, 100_000);
-        together.step(Seen::RankEnded(OK), 100);
-        assert_eq!(together.step(Seen::Signalled, 101), vec![]);
-        assert_eq!(together.step(Seen::AllGone, 102), record(OK, Cause::Interrupted, 102));
+        together.step(ShimEvent::RankEnded(OK), 100);
+        assert_eq!(together.step(ShimEvent::Signalled, 101), vec![]);
+        assert_eq!(together.step(ShimEvent::AllGone, 102), record(OK, Cause::Interrupted, 102));
 
         // The rank had ended long before, but one of its processes hung.
         let mut before = running(5_000, 0, 100_000);
-        before.step(Seen::RankEnded(OK), 100);
-        before.step(Seen::Signalled, 90_000);
-        assert_eq!(before.step(Seen::AllGone, 90_000), record(OK, Cause::Own, 90_000));
+        before.step(ShimEvent::RankEnded(OK), 100);
+        before.step(ShimEvent::Signalled, 90_000);
+        assert_eq!(before.step(ShimEvent::AllGone, 90_000), record(OK, Cause::Own, 90_000));
 
         // An earlier stop remains the cause.
         let mut stopping = running(5_000, 0, 100_000);
         stopping.step(stopped(100_000, 2_000), 50);
-        stopping.step(Seen::Signalled, 60);
-        stopping.step(Seen::RankEnded(OK), 70);
-        assert_eq!(stopping.step(Seen::AllGone, 70), record(OK, Cause::Stopped, 70));
+        stopping.step(ShimEvent::Signalled, 60);
+        stopping.step(ShimEvent::RankEnded(OK), 70);
+        assert_eq!(stopping.step(ShimEvent::AllGone, 70), record(OK, Cause::Stopped, 70));
     }
 
     #[test]
@@ -447,49 +447,49 @@ mod tests {
         watch.step(stopped(100_000, 10_000), 0);
         assert_eq!(watch.step(stopped(100_000, 50_000), 1_000), vec![]);
         assert_eq!(watch.next_wake(), Some(10_000));
-        assert_eq!(watch.step(stopped(100_000, 0), 2_000), vec![Do::KillAll]);
+        assert_eq!(watch.step(stopped(100_000, 0), 2_000), vec![ShimAction::KillAll]);
     }
 
     #[test]
     fn the_limit_counts_from_the_start() {
-        let mut watch = Watch::new(1_000, 10_000);
+        let mut watch = ShimCore::new(1_000, 10_000);
         watch.step(page(100_000), 0);
-        watch.step(Seen::Started, 500);
+        watch.step(ShimEvent::Started, 500);
         assert_eq!(watch.next_wake(), Some(10_500));
-        assert_eq!(watch.step(page(100_000), 10_500), vec![Do::Signal(SIGTERM)]);
-        assert_eq!(watch.step(page(100_000), 11_500), vec![Do::KillAll]);
-        watch.step(Seen::RankEnded(KILLED), 11_501);
+        assert_eq!(watch.step(page(100_000), 10_500), vec![ShimAction::Signal(SIGTERM)]);
+        assert_eq!(watch.step(page(100_000), 11_500), vec![ShimAction::KillAll]);
+        watch.step(ShimEvent::RankEnded(KILLED), 11_501);
         let record =
-            Do::Record(Outcome::Exited { exit: KILLED, cause: Cause::TimeLimit, at: 11_502, used: Used::default() });
-        assert_eq!(watch.step(Seen::AllGone, 11_502), vec![record]);
+            ShimAction::Record(Outcome::Exited { exit: KILLED, cause: Cause::TimeLimit, at: 11_502, used: ResourceUsage::default() });
+        assert_eq!(watch.step(ShimEvent::AllGone, 11_502), vec![record]);
     }
 
     #[test]
     fn a_rank_behind_the_barrier_never_starts_after_a_stop_or_its_deadline() {
-        let shut = |deadline, stop| Seen::Page { deadline, stop, open: false };
-        let mut watch = Watch::new(1_000, 0);
+        let shut = |deadline, stop| ShimEvent::Page { deadline, stop, open: false };
+        let mut watch = ShimCore::new(1_000, 0);
         assert_eq!(watch.step(shut(9_000, None), 0), vec![]);
         assert_eq!(watch.next_wake(), Some(9_000));
         let stop = Some(Stop { signal: SIGTERM, grace_ms: 0 });
-        assert_eq!(watch.step(shut(9_000, stop), 5), vec![Do::Record(Outcome::NeverStarted)]);
-        let mut late = Watch::new(1_000, 0);
-        assert_eq!(late.step(page(9_000), 9_000), vec![Do::Record(Outcome::NeverStarted)]);
+        assert_eq!(watch.step(shut(9_000, stop), 5), vec![ShimAction::Record(Outcome::NeverStarted)]);
+        let mut late = ShimCore::new(1_000, 0);
+        assert_eq!(late.step(page(9_000), 9_000), vec![ShimAction::Record(Outcome::NeverStarted)]);
     }
 
     #[test]
     fn a_command_that_can_not_be_loaded_in_time_is_killed_before_it_runs() {
-        let mut watch = Watch::new(1_000, 0);
+        let mut watch = ShimCore::new(1_000, 0);
         watch.step(page(9_000), 0);
         assert_eq!(watch.next_wake(), Some(9_000));
-        assert_eq!(watch.step(page(9_000), 9_000), vec![Do::KillAll]);
-        assert_eq!(watch.step(Seen::Started, 9_001), vec![]);
-        watch.step(Seen::RankEnded(KILLED), 9_002);
+        assert_eq!(watch.step(page(9_000), 9_000), vec![ShimAction::KillAll]);
+        assert_eq!(watch.step(ShimEvent::Started, 9_001), vec![]);
+        watch.step(ShimEvent::RankEnded(KILLED), 9_002);
         let record =
-            Do::Record(Outcome::Exited { exit: KILLED, cause: Cause::LeaseEnd, at: 9_003, used: Used::default() });
-        assert_eq!(watch.step(Seen::AllGone, 9_003), vec![record]);
-        let mut stopped_early = Watch::new(1_000, 0);
+            ShimAction::Record(Outcome::Exited { exit: KILLED, cause: Cause::LeaseEnd, at: 9_003, used: ResourceUsage::default() });
+        assert_eq!(watch.step(ShimEvent::AllGone, 9_003), vec![record]);
+        let mut stopped_early = ShimCore::new(1_000, 0);
         stopped_early.step(page(9_000), 0);
-        assert_eq!(stopped_early.step(stopped(9_000, 500), 10), vec![Do::KillAll]);
+        assert_eq!(stopped_early.step(stopped(9_000, 500), 10), vec![ShimAction::KillAll]);
     }
 
     #[test]
@@ -497,7 +497,7 @@ mod tests {
         let mut watch = running(1_000, 0, 10_000);
         watch.step(page(10_000), 10_000);
         let again = watch.next_wake().unwrap();
-        assert_eq!(watch.step(page(10_000), again), vec![Do::KillAll]);
+        assert_eq!(watch.step(page(10_000), again), vec![ShimAction::KillAll]);
         assert!(watch.next_wake().is_some());
     }
 
@@ -521,7 +521,7 @@ mod tests {
                 now = now.max(wake);
                 if let Some((after, by)) = extensions.next()
                     && after < now { deadline = deadline.max(now.saturating_sub(after) + by); }
-                killed |= watch.step(page(deadline), now).contains(&Do::KillAll);
+                killed |= watch.step(page(deadline), now).contains(&ShimAction::KillAll);
                 if now >= deadline { prop_assert!(killed); }
                 if killed { break }
             }

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use gpu_agent::clock::boot_ms;
-use gpu_agent::shim::control::Control;
+use gpu_agent::shim::control::ControlPage;
 use proto::v1::{DesiredLease, report_item::What};
 
 use crate::leader::{Leader, lease, said};
-use crate::site::{AWAIT_RELEASE, Site, is_alive, own_cgroup, read_log, signal, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, TestNode, is_alive, own_cgroup, read_log, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -46,16 +46,16 @@ tests![
 ];
 
 /// Appends one line per life to a file beside the logs.
-fn counting(site: &Site, rest: &str) -> Vec<String> {
+fn counting(site: &TestNode, rest: &str) -> Vec<String> {
     let file = site.dir.path().join("lives");
     vec!["sh".into(), "-c".into(), format!("echo life >> '{}'; echo up; {rest}", file.display())]
 }
 
-fn lives(site: &Site) -> usize {
+fn lives(site: &TestNode) -> usize {
     std::fs::read_to_string(site.dir.path().join("lives")).unwrap_or_default().lines().count()
 }
 
-async fn run(site: &mut Site, leader: &Leader, lease: DesiredLease, rest: &str) {
+async fn run(site: &mut TestNode, leader: &Leader, lease: DesiredLease, rest: &str) {
     site.start(&leader.addr);
     let argv = counting(site, rest);
     let argv: Vec<&str> = argv.iter().map(String::as_str).collect();
@@ -70,7 +70,7 @@ async fn run(site: &mut Site, leader: &Leader, lease: DesiredLease, rest: &str) 
 
 async fn an_agent_killed_and_restarted_attaches_again_and_nothing_runs_twice() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let go = site.dir.path().join("go");
     let rest = format!("while [ ! -e '{}' ]; do sleep 0.02; done; exit 5", go.display());
     run(&mut site, &leader, lease(101), &rest).await;
@@ -96,12 +96,12 @@ async fn an_agent_killed_and_restarted_attaches_again_and_nothing_runs_twice() {
 
 async fn an_agent_in_a_container_with_another_clock_keeps_its_jobs() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let go = site.dir.path().join("go");
     let rest = format!("while [ ! -e '{}' ]; do sleep 0.02; done; exit 5", go.display());
     run(&mut site, &leader, lease(119), &rest).await;
     site.kill_agent();
-    let control = Control::open(&site.rank_dir(119, 0).join("control")).unwrap();
+    let control = ControlPage::open(&site.rank_dir(119, 0).join("control")).unwrap();
     let before = control.deadline();
     if !site.start_ahead(&leader.addr) {
         eprintln!("SKIPPED: an_agent_in_a_container_with_another_clock: no time namespace can be made here");
@@ -120,7 +120,7 @@ async fn an_agent_in_a_container_with_another_clock_keeps_its_jobs() {
 /// Its service was moved into a container.
 async fn an_agent_that_can_not_see_its_jobs_starts_after_their_end() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let go = site.dir.path().join("go");
     let rest = format!("while [ ! -e '{}' ]; do sleep 0.02; done; exit 5", go.display());
     run(&mut site, &leader, lease(127), &rest).await;
@@ -141,14 +141,14 @@ async fn an_agent_that_can_not_see_its_jobs_starts_after_their_end() {
 
 async fn a_machine_promises_no_more_than_what_holds_its_oldest_job() {
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "weak"]);
+    let mut site = TestNode::with("n1", &["root", "weak"]);
     let go = site.dir.path().join("go");
     run(&mut site, &leader, lease(133), &format!("while [ ! -e '{}' ]; do sleep 0.02; done", go.display())).await;
     site.kill_agent();
     let mut site = site.without("weak");
     site.start(&leader.addr);
     let kill = async |count| leader.registered(count).await.machine.unwrap().kill;
-    let mut other = Site::new("n2");
+    let mut other = TestNode::new("n2");
     let with_job = kill(2).await;
     other.start(&leader.addr);
     if kill(3).await != "pidns" {
@@ -161,7 +161,7 @@ async fn a_machine_promises_no_more_than_what_holds_its_oldest_job() {
 
 async fn an_end_while_the_agent_was_away_is_finished_at_the_next_registration() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(102), &format!("{AWAIT_RELEASE}; exit 7")).await;
     site.kill_agent();
     site.release(102);
@@ -179,7 +179,7 @@ async fn an_end_while_the_agent_was_away_is_finished_at_the_next_registration() 
 /// By a person who moves the directory to another disk while the agent is down.
 async fn an_end_outlives_a_directory_that_was_put_back_from_a_copy() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(131), &format!("{AWAIT_RELEASE}; exit 7")).await;
     let shim = site.shim(131, 0);
     site.kill_agent();
@@ -199,7 +199,7 @@ async fn an_end_outlives_a_directory_that_was_put_back_from_a_copy() {
 
 async fn an_end_that_was_acknowledged_is_told_again_at_registrations() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(103), "exit 0").await;
     leader.exits(103).await;
     site.kill_agent();
@@ -211,11 +211,11 @@ async fn an_end_that_was_acknowledged_is_told_again_at_registrations() {
 }
 
 async fn agent_and_shims_killed_is_dead_at_the_next_registration() {
-    killed_together(Site::new("n1"), 104, None).await;
+    killed_together(TestNode::new("n1"), 104, None).await;
 }
 
 async fn agent_and_shims_killed_without_namespaces_is_dead_once_seen_so() {
-    killed_together(Site::with("n1", &["root", "weak"]), 105, None).await;
+    killed_together(TestNode::with("n1", &["root", "weak"]), 105, None).await;
 }
 
 async fn agent_and_shims_killed_under_a_control_group_is_dead_once_seen_so() {
@@ -223,12 +223,12 @@ async fn agent_and_shims_killed_under_a_control_group_is_dead_once_seen_so() {
         eprintln!("SKIPPED: agent_and_shims_killed_under_a_control_group: no control group (v2) may be made here");
         return;
     };
-    killed_together(Site::with("n1", &["root", "cgroup"]), 112, Some(&group)).await;
+    killed_together(TestNode::with("n1", &["root", "cgroup"]), 112, Some(&group)).await;
 }
 
 async fn an_attempt_left_alone_is_looked_at_again_without_a_restart() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(113), "exit 0").await;
     leader.exits(113).await;
     site.kill_agent();
@@ -248,7 +248,7 @@ async fn an_attempt_left_alone_is_looked_at_again_without_a_restart() {
 
 async fn an_attempt_that_is_over_is_cleared_away_although_a_power_cut_has_emptied_its_record() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(139), "exit 0").await;
     leader.exits(139).await;
     let fence = site.dir.path().join("fence");
@@ -264,7 +264,7 @@ async fn an_attempt_that_is_over_is_cleared_away_although_a_power_cut_has_emptie
 async fn an_attempt_whose_records_are_damaged_runs_on_and_keeps_its_lease() {
     const TTL_MS: u64 = 4_000;
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let word = word(121);
     let short = DesiredLease { ttl_ms: TTL_MS, gpu_uuids: vec!["GPU-a".into()], gpus_per_rank: 1, ..lease(121) };
     run(&mut site, &leader, short, &format!("sleep {word}")).await;
@@ -284,7 +284,7 @@ async fn an_attempt_whose_records_are_damaged_runs_on_and_keeps_its_lease() {
 /// A link to itself fails each open, also for root, as a virus scanner's refusal does.
 async fn records_that_can_not_be_opened_at_a_restart_cost_no_job() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let word = word(124);
     run(&mut site, &leader, lease(124), &format!("sleep {word}")).await;
     for (registrations, record) in [(2, "part"), (4, "0/pid")] {
@@ -308,7 +308,7 @@ async fn records_that_can_not_be_opened_at_a_restart_cost_no_job() {
 /// The limit of open files falls to what the agent has open, while ranks start, end and lose their shims.
 async fn an_agent_without_descriptors_gives_nothing_up() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let word = word(122);
     run(&mut site, &leader, lease(122), &format!("sleep {word}")).await;
     let agent = rustix::process::Pid::from_raw(site.agent_pid()).unwrap();
@@ -338,7 +338,7 @@ async fn an_agent_without_descriptors_gives_nothing_up() {
 
 async fn a_damaged_record_of_an_old_attempt_keeps_no_agent_from_starting() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let word = word(125);
     for token in [123, 124] {
         run(&mut site, &leader, lease(token), "exit 0").await;
@@ -357,7 +357,7 @@ async fn a_damaged_record_of_an_old_attempt_keeps_no_agent_from_starting() {
 }
 
 /// `leaves_for`: a control group into which one of the job's processes moves, as login sessions and containers do.
-async fn killed_together(mut site: Site, token: u64, leaves_for: Option<&Path>) {
+async fn killed_together(mut site: TestNode, token: u64, leaves_for: Option<&Path>) {
     let leader = Leader::start().await;
     let word = word(token);
     run(
@@ -387,7 +387,7 @@ async fn killed_together(mut site: Site, token: u64, leaves_for: Option<&Path>) 
 async fn what_an_agent_sweeps_is_its_own() {
     // Two agents of one machine have parts of one attempt: the same token.
     let leader = Leader::start().await;
-    let (mut a, mut b) = (Site::with("a", &["root", "weak"]), Site::with("b", &["root", "weak"]));
+    let (mut a, mut b) = (TestNode::with("a", &["root", "weak"]), TestNode::with("b", &["root", "weak"]));
     let (first, second) = (word(1131), word(1132));
     run(&mut a, &leader, lease(113), &format!("setsid sleep {first} & sleep {first}")).await;
     b.start(&leader.addr);
@@ -406,7 +406,7 @@ async fn what_an_agent_sweeps_is_its_own() {
 async fn a_shim_dead_before_the_first_look_is_told_once_its_rank_is_dead_too() {
     let leader = Leader::start().await;
     let word = word(120);
-    let mut site = Site::with("n1", &["root", "weak", &format!("dying={word}")]);
+    let mut site = TestNode::with("n1", &["root", "weak", &format!("dying={word}")]);
     site.start(&leader.addr);
     leader.registered(1).await;
     leader.grant("n1", lease(120), &["true"]);
@@ -418,7 +418,7 @@ async fn a_shim_dead_before_the_first_look_is_told_once_its_rank_is_dead_too() {
 
 async fn a_shim_that_is_killed_is_told_by_a_registration_and_its_gang_ends() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let gang = DesiredLease { ranks: 2, world_size: 2, ..lease(106) };
     run(&mut site, &leader, gang, &format!("sleep {}", word(106))).await;
     let (first, second) = (site.shim(106, 0), site.shim(106, 1));
@@ -433,7 +433,7 @@ async fn a_shim_that_is_killed_is_told_by_a_registration_and_its_gang_ends() {
 
 async fn what_left_the_process_group_dies_with_its_shim() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     if leader.registered(1).await.machine.unwrap().kill != "pidns" {
         eprintln!("SKIPPED: what_left_the_process_group_dies_with_its_shim: PID namespaces are not permitted here");
@@ -452,7 +452,7 @@ async fn what_left_the_process_group_dies_with_its_shim() {
 
 async fn a_shim_is_found_without_its_record() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(141), &format!("sleep {}", word(141))).await;
     site.kill_agent();
     std::fs::write(site.rank_dir(141, 0).join("pid"), [0; 12]).unwrap();
@@ -464,7 +464,7 @@ async fn a_shim_is_found_without_its_record() {
 
 async fn a_damaged_fence_file_is_told() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(108), &format!("sleep {}", word(108))).await;
     site.kill_agent();
     let path = site.dir.path().join("fence");
@@ -483,7 +483,7 @@ async fn a_damaged_fence_file_is_told() {
 /// By a person who had a backup of the agent's directory.
 async fn a_fence_file_that_was_put_back_costs_no_running_job() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     site.kill_agent();
@@ -506,7 +506,7 @@ async fn a_fence_file_that_was_put_back_costs_no_running_job() {
 /// Nothing is left of an attempt whose start the leader may not have heard of: it must not offer that lease again.
 async fn a_directory_that_was_overwritten_by_an_older_copy_is_told() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     site.kill_agent();
@@ -539,7 +539,7 @@ async fn a_directory_that_was_overwritten_by_an_older_copy_is_told() {
 /// As when the whole directory is put back from a copy: no file knows of the job, and its lease is still in the desired set.
 async fn a_job_that_lost_its_directory_is_never_started_beside_itself() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     site.kill_agent();
@@ -564,7 +564,7 @@ async fn a_job_that_lost_its_directory_is_never_started_beside_itself() {
 /// The last job's end was told, and only the killed agent's fence file did not say so.
 async fn an_idle_machine_takes_another_name_after_its_agent_was_killed() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(130), "exit 0").await;
     leader.exits(130).await;
     let fence = site.dir.path().join("fence");
@@ -583,7 +583,7 @@ async fn an_idle_machine_takes_another_name_after_its_agent_was_killed() {
 /// Another machine took the name while this one was away with a job, whose end it could not tell.
 async fn a_machine_whose_name_was_taken_gets_another_one_once_nothing_runs_there() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let word = word(126);
     run(&mut site, &leader, DesiredLease { ttl_ms: 4_000, ..lease(126) }, &format!("sleep {word}")).await;
     site.kill_agent();
@@ -602,7 +602,7 @@ async fn a_machine_whose_name_was_taken_gets_another_one_once_nothing_runs_there
 
 async fn a_superseded_agent_leaves_its_shims_alone() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(109), &format!("sleep {}", word(109))).await;
     leader.state().supersede = true;
     assert_eq!(site.left(), Some(0));
@@ -612,7 +612,7 @@ async fn a_superseded_agent_leaves_its_shims_alone() {
 
 async fn an_agent_that_is_stopped_leaves_its_jobs_running() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     run(&mut site, &leader, lease(111), &format!("sleep {}", word(111))).await;
     signal(site.agent_pid(), "TERM");
     assert_eq!(site.left(), Some(0));
@@ -623,7 +623,7 @@ async fn an_agent_that_is_stopped_leaves_its_jobs_running() {
 
 async fn a_job_outlives_a_leader_that_goes_away() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let short = DesiredLease { ttl_ms: 4_000, kill_grace_ms: 500, ..lease(110) };
     run(&mut site, &leader, short, &format!("sleep {}", word(110))).await;
     leader.state().muted = true;
@@ -636,7 +636,7 @@ async fn a_job_outlives_a_leader_that_goes_away() {
 
 async fn a_job_of_another_user_goes_on_under_an_agent_that_does_not_see_it() {
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "weak"]);
+    let mut site = TestNode::with("n1", &["root", "weak"]);
     site.start(&leader.addr);
     let elsewhere = tempfile::tempdir().unwrap();
     let go = elsewhere.path().join("go");

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use proto::v1::{Attached, DesiredLease, JobBody};
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, is_root};
+use crate::site::{TestNode, is_root};
 use crate::tests;
 
 tests![
@@ -16,8 +16,8 @@ tests![
 ];
 
 /// As another user if that can be.
-fn site() -> Site {
-    Site::with("gpu1", if is_root() { &["as=nobody"] } else { &[] })
+fn site() -> TestNode {
+    TestNode::with("gpu1", if is_root() { &["as=nobody"] } else { &[] })
 }
 
 fn body(job_id: u64, argv: &[&str], attached: Attached) -> JobBody {

@@ -6,7 +6,7 @@ use proto::v1::report_item::What;
 use proto::v1::{self, DesiredLease};
 
 use crate::leader::{CLUSTER, Leader, lease, said};
-use crate::site::{Site, follow, is_root, until};
+use crate::site::{TestNode, follow, is_root, until};
 use crate::tests;
 
 tests![
@@ -32,7 +32,7 @@ tests![
 
 async fn a_one_rank_job_starts_ends_and_is_reported() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let registered = leader.registered(1).await;
     let machine = registered.machine.unwrap();
@@ -54,7 +54,7 @@ async fn a_one_rank_job_starts_ends_and_is_reported() {
 
 async fn ranks_of_one_node_find_each_other_by_their_environment() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let gang = DesiredLease {
         ranks: 2,
@@ -76,7 +76,7 @@ async fn ranks_of_one_node_find_each_other_by_their_environment() {
 
 async fn output_is_followed_from_the_agents_own_port() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     let began = Instant::now();
@@ -96,7 +96,7 @@ async fn a_job_can_not_truncate_its_log() {
     let leader = Leader::start().await;
     let users: &[&str] = if is_root() { &["root", "as=nobody"] } else { &["root"] };
     for (token, user) in (16..).zip(users) {
-        let mut site = Site::with(&format!("n{token}"), &[user]);
+        let mut site = TestNode::with(&format!("n{token}"), &[user]);
         site.start(&leader.addr);
         let script = "echo 1; sleep 0.2; echo w > /dev/stderr; echo v > /dev/stdout; echo 2";
         leader.grant(&site.name, lease(token), &["sh", "-c", script]);
@@ -107,7 +107,7 @@ async fn a_job_can_not_truncate_its_log() {
 
 async fn a_log_beyond_its_limit_is_read_with_a_gap() {
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "limit=262144"]);
+    let mut site = TestNode::with("n1", &["root", "limit=262144"]);
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     leader.grant("n1", lease(18), &["seq", "1000000"]);
@@ -127,7 +127,7 @@ async fn a_log_beyond_its_limit_is_read_with_a_gap() {
 
 async fn the_jobs_faults_and_the_nodes_are_told_apart() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     let argv = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
@@ -162,7 +162,7 @@ async fn root_jobs_are_refused_unless_allowed() {
         return;
     }
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &[]);
+    let mut site = TestNode::with("n1", &[]);
     site.start(&leader.addr);
     leader.grant("n1", lease(31), &["true"]);
     let failed = leader.failure(31).await;
@@ -175,7 +175,7 @@ async fn a_job_runs_as_the_user_that_the_agent_names() {
         return;
     }
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["as=nobody"]);
+    let mut site = TestNode::with("n1", &["as=nobody"]);
     site.start(&leader.addr);
     leader.grant("n1", lease(32), &["sh", "-c", "id -un; touch here && ls; echo err >> /dev/stderr"]);
     let exits = leader.exits(32).await;
@@ -203,7 +203,7 @@ async fn prepared(leader: &Leader, token: u64) -> Vec<u32> {
 
 async fn two_nodes_wait_at_the_barrier_and_start_together() {
     let leader = Leader::start().await;
-    let (mut a, mut b) = (Site::new("a"), Site::new("b"));
+    let (mut a, mut b) = (TestNode::new("a"), TestNode::new("b"));
     a.start(&leader.addr);
     b.start(&leader.addr);
     let script = ["sh", "-c", "echo $RANK of $WORLD_SIZE at $MASTER_ADDR:$MASTER_PORT $JAX_COORDINATOR_ADDRESS"];
@@ -233,7 +233,7 @@ async fn two_nodes_wait_at_the_barrier_and_start_together() {
 
 async fn a_gang_that_is_ended_behind_the_barrier_never_starts() {
     let leader = Leader::start().await;
-    let mut a = Site::new("a");
+    let mut a = TestNode::new("a");
     a.start(&leader.addr);
     leader.grant("a", half(42, 0), &["sh", "-c", "echo ran"]);
     leader.until("Prepared", |state| said(state, 42).next().cloned()).await;
@@ -249,7 +249,7 @@ async fn a_gang_that_is_ended_behind_the_barrier_never_starts() {
 
 async fn output_stays_by_its_age_and_what_went_is_never_started_again() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     // Directories that a job protects from itself go as well.
     let script = "mkdir -p a/b; touch a/b/c; chmod 500 a/b a";
@@ -282,7 +282,7 @@ async fn output_stays_by_its_age_and_what_went_is_never_started_again() {
 async fn many_attempts_of_one_set_start_together() {
     const MANY: u64 = 40;
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     let began = Instant::now();
@@ -298,7 +298,7 @@ async fn many_attempts_of_one_set_start_together() {
 
 async fn a_simulated_machine_registers_its_model_and_reports_its_faults() {
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:hgx-h100"]);
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:hgx-h100"]);
     site.start(&leader.addr);
     let machine = leader.registered(1).await.machine.unwrap();
     assert!(machine.simulated);
@@ -317,7 +317,7 @@ async fn a_simulated_machine_registers_its_model_and_reports_its_faults() {
 }
 
 /// To the simulated machine.
-pub fn say(site: &Site, line: &str) {
+pub fn say(site: &TestNode, line: &str) {
     use std::io::{BufRead, BufReader, Write};
     let socket = site.dir.path().join(gpu_agent::discovery::control::SOCKET);
     let mut stream = std::os::unix::net::UnixStream::connect(socket).unwrap();
@@ -329,7 +329,7 @@ pub fn say(site: &Site, line: &str) {
 
 async fn ranks_are_pinned_on_a_real_machine() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let machine = leader.registered(1).await.machine.unwrap();
     if machine.cores_by_numa.iter().sum::<u32>() < 2 {
@@ -345,7 +345,7 @@ async fn ranks_are_pinned_on_a_real_machine() {
 
 async fn a_second_agent_on_the_same_directory_is_refused() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     let second = std::process::Command::new("/proc/self/exe")
@@ -363,7 +363,7 @@ async fn an_agent_that_was_told_of_one_replica_finds_the_others() {
     let members = |index: u32, servers: &str| format!("{CLUSTER} 1.{index} {servers}");
     first.state().members = members(7, &format!("{},{}", first.addr, second.addr));
     second.state().members = members(9, &second.addr);
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&first.addr);
     first.registered(1).await;
     let kept = site.dir.path().join("replicas");
@@ -379,7 +379,7 @@ async fn an_agent_that_was_told_of_one_replica_finds_the_others() {
 
 async fn a_copied_directory_is_another_machine() {
     let leader = Leader::start().await;
-    let (mut site, mut copy) = (Site::new("n1"), Site::new("n2"));
+    let (mut site, mut copy) = (TestNode::new("n1"), TestNode::new("n2"));
     site.start(&leader.addr);
     let first = leader.registered(1).await.machine.unwrap();
     let from = site.dir.path().join(".");
@@ -395,7 +395,7 @@ async fn a_copied_directory_is_another_machine() {
 async fn a_machine_follows_a_restored_cluster_and_never_the_one_before() {
     let leader = Leader::start().await;
     leader.state().generation = 5;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.until("a session", |state| (state.heartbeats > 0).then_some(())).await;
     site.kill_agent();

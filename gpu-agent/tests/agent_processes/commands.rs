@@ -5,14 +5,14 @@ use std::os::unix::fs::PermissionsExt;
 use proto::v1::JobBody;
 
 use crate::leader::{Leader, lease};
-use crate::site::Site;
+use crate::site::TestNode;
 use crate::tests;
 
 tests![a_command_that_can_not_start_says_what_to_change, a_command_is_searched_in_the_path_of_its_job];
 
 async fn a_command_that_can_not_start_says_what_to_change() {
     let leader = Leader::start().await;
-    let mut site = Site::new("gpu1");
+    let mut site = TestNode::new("gpu1");
     site.start(&leader.addr);
     leader.registered(1).await;
     let home = tempfile::tempdir().unwrap();
@@ -53,7 +53,7 @@ async fn a_command_that_can_not_start_says_what_to_change() {
 }
 
 async fn a_command_is_searched_in_the_path_of_its_job() {
-    let (leader, mut site) = (Leader::start().await, Site::new("gpu1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("gpu1"));
     site.start(&leader.addr);
     leader.registered(1).await;
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());

@@ -9,8 +9,8 @@ use proto::v1::report_item::What;
 use proto::v1::{self, DesiredLease};
 
 use crate::leader::{Leader, lease, said};
-use crate::site::{Site, is_root, signal, until, with_argument, word};
-use crate::steps::{Talk, shell};
+use crate::site::{TestNode, is_root, signal, until, with_argument, word};
+use crate::steps::{StepCaller, shell};
 use crate::tests;
 
 tests![
@@ -42,9 +42,9 @@ async fn until_fetching(leader: &Leader, token: u64) {
 }
 
 /// The directory of a program in place of podman.
-struct Stand(tempfile::TempDir);
+struct FakePodman(tempfile::TempDir);
 
-impl Stand {
+impl FakePodman {
     /// `None`, and told: it can make no containers here.
     fn new(test: &str) -> Option<Self> {
         let can = Command::new("unshare").args(["--mount", "bash", "-c", "command -v pivot_root"]).output();
@@ -64,8 +64,8 @@ impl Stand {
         self.0.path().join(name)
     }
 
-    fn site(&self) -> Site {
-        Site::with("n1", &["root", "containers=podman", &format!("path={}", self.path("bin").display())])
+    fn site(&self) -> TestNode {
+        TestNode::with("n1", &["root", "containers=podman", &format!("path={}", self.path("bin").display())])
     }
 
     fn containers(&self) -> usize {
@@ -74,7 +74,7 @@ impl Stand {
 }
 
 async fn ranks_run_in_the_container_that_a_program_made() {
-    let Some(stand) = Stand::new("ranks_run_in_the_container_that_a_program_made") else { return };
+    let Some(stand) = FakePodman::new("ranks_run_in_the_container_that_a_program_made") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);
@@ -118,7 +118,7 @@ async fn ranks_run_in_the_container_that_a_program_made() {
 }
 
 async fn a_script_that_came_along_runs_inside_and_its_output_goes_outside() {
-    let Some(stand) = Stand::new("a_script_that_came_along_runs_inside") else { return };
+    let Some(stand) = FakePodman::new("a_script_that_came_along_runs_inside") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);
@@ -144,7 +144,7 @@ async fn a_script_that_came_along_runs_inside_and_its_output_goes_outside() {
 }
 
 async fn an_image_that_there_is_not_is_told_from_a_fault_of_the_network() {
-    let Some(stand) = Stand::new("an_image_that_there_is_not_is_told") else { return };
+    let Some(stand) = FakePodman::new("an_image_that_there_is_not_is_told") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);
@@ -179,7 +179,7 @@ async fn an_image_that_there_is_not_is_told_from_a_fault_of_the_network() {
 }
 
 async fn a_pull_is_told_and_ends_with_its_attempt() {
-    let Some(stand) = Stand::new("a_pull_is_told_and_ends_with_its_attempt") else { return };
+    let Some(stand) = FakePodman::new("a_pull_is_told_and_ends_with_its_attempt") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);
@@ -205,7 +205,7 @@ async fn a_pull_is_told_and_ends_with_its_attempt() {
 }
 
 async fn an_agent_ends_what_the_one_before_it_left() {
-    let Some(stand) = Stand::new("an_agent_ends_what_the_one_before_it_left") else { return };
+    let Some(stand) = FakePodman::new("an_agent_ends_what_the_one_before_it_left") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);
@@ -224,7 +224,7 @@ async fn an_agent_ends_what_the_one_before_it_left() {
 }
 
 async fn a_container_ends_with_its_last_rank_when_no_agent_comes_back() {
-    let Some(stand) = Stand::new("a_container_ends_with_its_last_rank") else { return };
+    let Some(stand) = FakePodman::new("a_container_ends_with_its_last_rank") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);
@@ -259,7 +259,7 @@ async fn a_container_ends_with_its_last_rank_when_no_agent_comes_back() {
 }
 
 async fn a_step_is_in_the_container_of_its_rank() {
-    let Some(stand) = Stand::new("a_step_is_in_the_container_of_its_rank") else { return };
+    let Some(stand) = FakePodman::new("a_step_is_in_the_container_of_its_rank") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site();
     site.start(&leader.addr);
@@ -277,7 +277,7 @@ async fn a_step_is_in_the_container_of_its_rank() {
 
     let script = "until [ -s /tmp/left ]; do sleep 0.05; done; cat /note /tmp/left; echo $OF_IMAGE; pwd; cat set";
     let start = v1::StepStart { cwd: "/made/here".into(), ..shell(script) };
-    let mut talk = Talk::with(&address, 918, v1::step_call::What::Start(start)).await;
+    let mut talk = StepCaller::with(&address, 918, v1::step_call::What::Start(start)).await;
     assert_eq!(talk.code().await, 0, "{}", talk.output);
     assert_eq!(talk.output, "of the image\nof the rank\nyes\n/made/here\nseen\n");
 
@@ -287,7 +287,7 @@ async fn a_step_is_in_the_container_of_its_rank() {
 }
 
 async fn a_mount_point_on_the_machine_is_resolved_as_the_user() {
-    let Some(stand) = Stand::new("a_mount_point_on_the_machine_is_resolved_as_the_user") else { return };
+    let Some(stand) = FakePodman::new("a_mount_point_on_the_machine_is_resolved_as_the_user") else { return };
     let leader = Leader::start().await;
     let mut site = stand.site().and(&["as=nobody"]);
     site.start(&leader.addr);
@@ -352,7 +352,7 @@ async fn a_job_of_podman_keeps_its_user_its_limits_and_its_grace() {
         return;
     };
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["as=nobody", "containers=podman"]);
+    let mut site = TestNode::with("n1", &["as=nobody", "containers=podman"]);
     site.start(&leader.addr);
     assert_eq!(labelled(&leader).await, "podman");
     let machine = leader.registered(1).await.machine.unwrap().machine_id;

@@ -12,7 +12,7 @@ use gpu_agent::agent::attempts::Attempts;
 use gpu_agent::agent::retention::DAY_MS;
 use gpu_agent::clock::wall_ms;
 use gpu_agent::shim::contain::descendants;
-use gpu_agent::shim::record::{Cause, Ended, Outcome};
+use gpu_agent::shim::record::{Cause, ExitRecord, Outcome};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use proto::v1::{Attached, DesiredLease, JobBody, LaunchFailed, report_item::What};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -20,7 +20,7 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use crate::basics::say;
 use crate::leader::{Leader, lease, said};
 use crate::left::fetch;
-use crate::site::{Site, follow, is_root, signal, until, with_argument, word};
+use crate::site::{TestNode, follow, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -42,12 +42,12 @@ tests![
 const REQUEST_BYTES: usize = 1 << 20;
 
 /// A file system whose server never answers: each look into it hangs until it is killed.
-struct Dead {
+struct HungMount {
     dir: tempfile::TempDir,
     device: File,
 }
 
-impl Dead {
+impl HungMount {
     fn mount(test: &str) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let mounted = OpenOptions::new().read(true).write(true).open("/dev/fuse").and_then(|device| {
@@ -88,7 +88,7 @@ impl Dead {
     }
 }
 
-impl Drop for Dead {
+impl Drop for HungMount {
     fn drop(&mut self) {
         let _ = umount2(self.dir.path(), MntFlags::MNT_DETACH);
     }
@@ -96,9 +96,9 @@ impl Drop for Dead {
 
 async fn a_start_that_hangs_costs_its_neighbours_nothing() {
     const TTL_MS: u64 = 3_000;
-    let Some(dead) = Dead::mount("a_start_that_hangs_costs_its_neighbours_nothing") else { return };
+    let Some(dead) = HungMount::mount("a_start_that_hangs_costs_its_neighbours_nothing") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let (lives, dies) = (word(301), word(302));
     leader.grant("n1", DesiredLease { ttl_ms: TTL_MS, ..lease(301) }, &["sleep", &lives]);
@@ -128,10 +128,10 @@ fn is_killed(pid: i32) -> bool {
 /// The job may have started on another machine by then.
 async fn a_start_that_no_signal_ends_runs_nothing_after_its_lease() {
     const TTL_MS: u64 = 4_000;
-    let Some(dead) = Dead::mount("a_start_that_no_signal_ends_runs_nothing_after_its_lease") else { return };
+    let Some(dead) = HungMount::mount("a_start_that_no_signal_ends_runs_nothing_after_its_lease") else { return };
     dead.greet();
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let env = [("PATH".to_owned(), format!("{}:/bin", dead.dir.path().display()))].into();
     leader.set_body(JobBody { job_id: 305, argv: vec!["echo".into(), "ran".into()], env, ..Default::default() });
@@ -144,16 +144,16 @@ async fn a_start_that_no_signal_ends_runs_nothing_after_its_lease() {
     let shim = site.shim(305, 0).number;
     until("its process has a fatal signal pending", || descendants(shim).into_iter().any(is_killed)).await;
     drop(dead);
-    until("its end is on record", || Ended::read(&dir).is_ok_and(|ended| ended.is_some())).await;
+    until("its end is on record", || ExitRecord::read(&dir).is_ok_and(|ended| ended.is_some())).await;
     assert_eq!(site.log(305, 0), "");
-    let outcome = Ended::read(&dir).unwrap().unwrap().outcome;
+    let outcome = ExitRecord::read(&dir).unwrap().unwrap().outcome;
     assert!(matches!(outcome, Outcome::Exited { cause: Cause::LeaseEnd, .. }), "{outcome:?}");
 }
 
 async fn a_directory_that_does_not_answer_is_the_jobs_fault() {
-    let Some(dead) = Dead::mount("a_directory_that_does_not_answer_is_the_jobs_fault") else { return };
+    let Some(dead) = HungMount::mount("a_directory_that_does_not_answer_is_the_jobs_fault") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "hangs=1500"]);
+    let mut site = TestNode::with("n1", &["root", "hangs=1500"]);
     site.start(&leader.addr);
     leader.set_body(dead.body(304));
     leader.grant("n1", lease(304), &[]);
@@ -163,9 +163,9 @@ async fn a_directory_that_does_not_answer_is_the_jobs_fault() {
 }
 
 /// A disk of 8 MiB.
-struct Small(tempfile::TempDir);
+struct SmallDisk(tempfile::TempDir);
 
-impl Small {
+impl SmallDisk {
     fn mount(test: &str) -> Option<Self> {
         Self::with("size=8m", test)
     }
@@ -182,18 +182,18 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallDisk {
     fn drop(&mut self) {
         let _ = umount2(self.0.path(), MntFlags::MNT_DETACH);
     }
 }
 
 async fn scripts_run_from_a_disk_that_allows_no_programs() {
-    let Some(small) = Small::mount("scripts_run_from_a_disk_that_allows_no_programs") else { return };
+    let Some(small) = SmallDisk::mount("scripts_run_from_a_disk_that_allows_no_programs") else { return };
     let none: Option<&str> = None;
     mount(none, small.0.path(), none, MsFlags::MS_REMOUNT | MsFlags::MS_NOEXEC, none).unwrap();
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root"]).within(small.0.path());
+    let mut site = TestNode::with("n1", &["root"]).within(small.0.path());
     site.start(&leader.addr);
     leader.registered(1).await;
     for (token, first_line, flags) in
@@ -211,9 +211,9 @@ async fn scripts_run_from_a_disk_that_allows_no_programs() {
 }
 
 async fn a_job_that_fills_the_disk_ends_and_the_machine_says_so() {
-    let Some(small) = Small::mount("a_job_that_fills_the_disk_ends_and_the_machine_says_so") else { return };
+    let Some(small) = SmallDisk::mount("a_job_that_fills_the_disk_ends_and_the_machine_says_so") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:dgx1-v100", "keep=1000", "limit=0"]).within(small.0.path());
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:dgx1-v100", "keep=1000", "limit=0"]).within(small.0.path());
     site.start(&leader.addr);
     leader.registered(1).await;
     let word = word(305);
@@ -232,9 +232,9 @@ async fn a_job_that_fills_the_disk_ends_and_the_machine_says_so() {
 }
 
 async fn a_fault_of_a_gpu_is_kept_on_a_full_disk() {
-    let Some(small) = Small::mount("a_fault_of_a_gpu_is_kept_on_a_full_disk") else { return };
+    let Some(small) = SmallDisk::mount("a_fault_of_a_gpu_is_kept_on_a_full_disk") else { return };
     let gone = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:dgx1-v100"]).within(small.0.path());
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:dgx1-v100"]).within(small.0.path());
     site.start(&gone.addr);
     gone.until("its first report", |state| (state.unfit == "OK").then_some(())).await;
     until("it has reserved space", || site.dir.path().join("spare").metadata().is_ok_and(|spare| spare.len() > 0))
@@ -247,10 +247,10 @@ async fn a_fault_of_a_gpu_is_kept_on_a_full_disk() {
 }
 
 async fn a_disk_without_inodes_is_told_as_such() {
-    let small = Small::with("size=64m,nr_inodes=600", "a_disk_without_inodes_is_told_as_such");
+    let small = SmallDisk::with("size=64m,nr_inodes=600", "a_disk_without_inodes_is_told_as_such");
     let Some(small) = small else { return };
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:dgx1-v100", "keep=1000"]).within(small.0.path());
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:dgx1-v100", "keep=1000"]).within(small.0.path());
     site.start(&leader.addr);
     leader.registered(1).await;
     let script = format!("while touch $((i += 1)) 2>/dev/null; do :; done; sleep {}", word(309));
@@ -263,9 +263,9 @@ async fn a_disk_without_inodes_is_told_as_such() {
 }
 
 async fn no_job_fills_the_disk_with_its_output() {
-    let Some(small) = Small::mount("no_job_fills_the_disk_with_its_output") else { return };
+    let Some(small) = SmallDisk::mount("no_job_fills_the_disk_with_its_output") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:dgx1-v100"]).within(small.0.path());
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:dgx1-v100"]).within(small.0.path());
     site.start(&leader.addr);
     leader.grant("n1", lease(308), &["sh", "-c", "seq 2000000; echo all"]);
     assert_eq!(leader.exits(308).await[0].exit.as_ref().unwrap().code, 0);
@@ -276,9 +276,9 @@ async fn no_job_fills_the_disk_with_its_output() {
 }
 
 async fn an_agent_starts_on_a_full_disk() {
-    let Some(small) = Small::mount("an_agent_starts_on_a_full_disk") else { return };
+    let Some(small) = SmallDisk::mount("an_agent_starts_on_a_full_disk") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::new("n1").within(small.0.path());
+    let mut site = TestNode::new("n1").within(small.0.path());
     site.start(&leader.addr);
     let word = word(306);
     leader.grant("n1", lease(306), &["sleep", &word]);
@@ -300,9 +300,9 @@ async fn refused(leader: &Leader, body: JobBody) -> LaunchFailed {
 }
 
 async fn a_job_does_not_start_where_its_mount_is_gone_or_read_only() {
-    let Some(small) = Small::mount("a_job_does_not_start_where_its_mount_is_gone_or_read_only") else { return };
+    let Some(small) = SmallDisk::mount("a_job_does_not_start_where_its_mount_is_gone_or_read_only") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     let cwd = small.0.path().display().to_string();
@@ -326,10 +326,10 @@ async fn a_job_does_not_start_where_its_mount_is_gone_or_read_only() {
 }
 
 /// A mounted image of an ext4 file system that commits only when asked to.
-fn mount_image(image: &Path) -> Option<Small> {
+fn mount_image(image: &Path) -> Option<SmallDisk> {
     let dir = tempfile::tempdir().unwrap();
     let mounted = Command::new("mount").args(["-o", "loop,commit=600"]).arg(image).arg(dir.path()).status();
-    mounted.ok()?.success().then(|| Small(dir))
+    mounted.ok()?.success().then(|| SmallDisk(dir))
 }
 
 /// A copy of the block device holds what a power cut would leave.
@@ -343,7 +343,7 @@ async fn output_is_on_disk_before_the_result() {
         return eprintln!("SKIPPED: output_is_on_disk_before_the_result: needs root, mkfs.ext4 and loop devices");
     };
     let leader = Leader::start().await;
-    let mut site = Site::new("n1").within(disk.0.path());
+    let mut site = TestNode::new("n1").within(disk.0.path());
     site.start(&leader.addr);
     let stderr = disk.0.path().join("errors").display().to_string();
     let attached = Some(Attached { stderr, appends: true, ..Default::default() });
@@ -361,7 +361,7 @@ async fn output_is_on_disk_before_the_result() {
 }
 
 /// Runs each script as an attempt, stops the agent, and makes it look as if two days had passed.
-async fn run_two_days_ago(site: &mut Site, leader: &Leader, scripts: &[(u64, &str)]) {
+async fn run_two_days_ago(site: &mut TestNode, leader: &Leader, scripts: &[(u64, &str)]) {
     site.start(&leader.addr);
     for (token, script) in scripts {
         leader.grant("n1", lease(*token), &["sh", "-c", script]);
@@ -380,15 +380,15 @@ async fn run_two_days_ago(site: &mut Site, leader: &Leader, scripts: &[(u64, &st
     let then = wall_ms() - 2 * DAY_MS;
     for (token, _) in scripts {
         let dir = site.rank_dir(*token, 0);
-        Ended { wall_ms: then, ..Ended::read(&dir).unwrap().unwrap() }.write(&dir).unwrap();
+        ExitRecord { wall_ms: then, ..ExitRecord::read(&dir).unwrap().unwrap() }.write(&dir).unwrap();
         File::open(dir.parent().unwrap()).unwrap().set_modified(UNIX_EPOCH + Duration::from_millis(then)).unwrap();
     }
 }
 
 async fn missing_inodes_are_freed_at_once() {
-    let Some(small) = Small::with("size=64m,nr_inodes=600", "missing_inodes_are_freed_at_once") else { return };
+    let Some(small) = SmallDisk::with("size=64m,nr_inodes=600", "missing_inodes_are_freed_at_once") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::new("n1").within(small.0.path());
+    let mut site = TestNode::new("n1").within(small.0.path());
     let scripts: Vec<(u64, &str)> = (361..=372).map(|token| (token, "echo done")).collect();
     run_two_days_ago(&mut site, &leader, &scripts).await;
     let free = || rustix::fs::statvfs(small.0.path()).unwrap().f_favail;
@@ -409,7 +409,7 @@ async fn missing_inodes_are_freed_at_once() {
 
 async fn an_attempt_that_left_nothing_takes_one_inode() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let scripts = [(381, "echo done"), (382, "touch model"), (383, "true"), (384, "exit 3")];
     run_two_days_ago(&mut site, &leader, &scripts).await;
     let attempts = Attempts::open(site.dir.path()).unwrap();

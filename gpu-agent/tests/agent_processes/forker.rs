@@ -3,7 +3,7 @@
 use proto::v1::JobBody;
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, is_alive, signal, until, with_argument, word};
+use crate::site::{TestNode, is_alive, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -12,7 +12,7 @@ tests![
     jobs_in_a_row_are_each_looked_for_anew
 ];
 
-fn forker_of(site: &Site) -> Option<i32> {
+fn forker_of(site: &TestNode) -> Option<i32> {
     fork_of(site.agent_pid())
 }
 
@@ -31,7 +31,7 @@ async fn succeeds(leader: &Leader, token: u64, argv: &[&str]) {
 }
 
 async fn a_forker_that_is_killed_or_stopped_costs_no_job() {
-    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     leader.registered(1).await;
     leader.grant("n1", lease(961), &["sleep", &word(961)]);
@@ -63,7 +63,7 @@ async fn a_forker_that_is_killed_or_stopped_costs_no_job() {
 }
 
 async fn an_order_that_is_too_large_for_the_forker_starts_all_the_same() {
-    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     leader.registered(1).await;
     let argv = ["sh", "-c", "test ${#A} = 100000 && test ${#B} = 100000"].map(str::to_owned).to_vec();
@@ -73,7 +73,7 @@ async fn an_order_that_is_too_large_for_the_forker_starts_all_the_same() {
 }
 
 async fn jobs_in_a_row_are_each_looked_for_anew() {
-    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     leader.registered(1).await;
     leader.state().elsewhere = true;

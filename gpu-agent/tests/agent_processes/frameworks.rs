@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use proto::v1::{self, DesiredLease};
 
 use crate::leader::{Leader, lease};
-use crate::site::Site;
+use crate::site::TestNode;
 use crate::tests;
 
 tests![frameworks_find_their_processes];
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const JOB_TIMEOUT: Duration = Duration::from_secs(300);
 
 struct Line {
     name: &'static str,
@@ -174,7 +174,7 @@ async fn frameworks_find_their_processes() {
     };
     let leader = Leader::start().await;
     let only = std::env::var("ARES_FRAMEWORKS_ONLY").unwrap_or_default();
-    let mut sites = ["a", "b"].map(|name| Site::with(name, &["root", "gpus=sim:hgx-h100"]));
+    let mut sites = ["a", "b"].map(|name| TestNode::with(name, &["root", "gpus=sim:hgx-h100"]));
     let mut gpus = Vec::new();
     for (site, count) in sites.iter_mut().zip(1..) {
         site.start(&leader.addr);
@@ -192,7 +192,7 @@ async fn frameworks_find_their_processes() {
 /// Two GPUs of each machine, by number, are the job's.
 async fn run(
     leader: &Leader,
-    sites: &[Site],
+    sites: &[TestNode],
     gpus: &[Vec<String>],
     venv: &Path,
     token: u64,
@@ -238,7 +238,7 @@ async fn run(
     for (site, node_rank) in sites.iter().zip(0..line.nodes) {
         for rank in node_rank * line.ranks..(node_rank + 1) * line.ranks {
             while !site.rank_dir(token, rank).join("exit").exists() {
-                assert!(began.elapsed() < PATIENCE, "{}: {}", line.name, site.log(token, rank));
+                assert!(began.elapsed() < JOB_TIMEOUT, "{}: {}", line.name, site.log(token, rank));
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             let log = site.log(token, rank);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use proto::v1::{DesiredLease, GpuHealthFact};
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, follow, has_status, until, with_argument, word};
+use crate::site::{TestNode, follow, has_status, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -86,7 +86,7 @@ async fn a_directory_that_hangs_costs_no_job_its_lease() {
     const TTL_MS: u64 = 6_000;
     let Some(disk) = Disk::mount("a_directory_that_hangs_costs_no_job_its_lease") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:dgx1-v100"]).within(&disk.dir());
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:dgx1-v100"]).within(&disk.dir());
     site.start(&leader.addr);
     let (lives, waits) = (word(311), word(312));
     leader.grant("n1", DesiredLease { ttl_ms: TTL_MS, ..lease(311) }, &["sleep", &lives]);
@@ -115,7 +115,7 @@ async fn a_directory_that_turns_read_only_keeps_no_job_from_its_end() {
     const TEST: &str = "a_directory_that_turns_read_only_keeps_no_job_from_its_end";
     let Some(disk) = Disk::mount(TEST) else { return };
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:dgx1-v100", "keep=1000"]).within(&disk.dir());
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:dgx1-v100", "keep=1000"]).within(&disk.dir());
     site.start(&leader.addr);
     let elsewhere = tempfile::tempdir().unwrap();
     let go = elsewhere.path().join("go");
@@ -164,7 +164,7 @@ async fn a_directory_that_turns_read_only_keeps_no_job_from_its_end() {
 async fn a_killed_process_that_hangs_in_the_kernel_is_told() {
     let Some(disk) = Disk::mount("a_killed_process_that_hangs_in_the_kernel_is_told") else { return };
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let script = format!("while :; do echo x >> {}; sleep 0.01; done", disk.dir().join("file").display());
     leader.grant("n1", lease(309), &["sh", "-c", &script, &word(309)]);

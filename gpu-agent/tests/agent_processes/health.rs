@@ -9,7 +9,7 @@ use proto::v1::{DesiredLease, GpuFacts, GpuHealthFact, JobBody};
 use crate::basics::say;
 use crate::leader::{Leader, State, lease};
 use crate::limits::consumed;
-use crate::site::{AWAIT_RELEASE, Site, until};
+use crate::site::{AWAIT_RELEASE, TestNode, until};
 use crate::tests;
 
 tests![
@@ -24,8 +24,8 @@ tests![
 ];
 
 /// A machine with eight GPUs that looks at them all the time.
-async fn machine(leader: &Leader, extra: &[&str]) -> (Site, Vec<GpuFacts>) {
-    let mut site = Site::with("n1", &["root", "gpus=sim:hgx-h100", "look=50", "frees=300"]).and(extra);
+async fn machine(leader: &Leader, extra: &[&str]) -> (TestNode, Vec<GpuFacts>) {
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:hgx-h100", "look=50", "frees=300"]).and(extra);
     site.start(&leader.addr);
     let gpus = leader.registered(1).await.machine.unwrap().gpus;
     leader.until("a heartbeat", |state| (state.heartbeats > 0).then_some(())).await;
@@ -37,7 +37,7 @@ fn on(gpu: &GpuFacts, token: u64) -> DesiredLease {
 }
 
 /// The newest word on a GPU, once it is this one.
-async fn told(leader: &Leader, slot: u32, health: &str) -> GpuHealthFact {
+async fn wait_for_health(leader: &Leader, slot: u32, health: &str) -> GpuHealthFact {
     let newest = |facts: &[GpuHealthFact]| facts.iter().rev().find(|fact| fact.slot == slot).cloned();
     leader.until(health, |state| newest(&state.health).filter(|fact| fact.health == health)).await
 }
@@ -60,7 +60,7 @@ async fn a_job_is_not_to_blame_for_its_gpus_bad_memory() {
     say(&site, r#"{"do":"ecc","gpu":2,"errors":2}"#);
     // A fault of the program.
     say(&site, r#"{"do":"xid","gpu":3,"code":31}"#);
-    let fact = told(&leader, 2, "QUARANTINED").await;
+    let fact = wait_for_health(&leader, 2, "QUARANTINED").await;
     assert!(fact.end_lease && fact.reason.ends_with(&format!("nvidia-smi -r -i {}", gpus[2].uuid)), "{fact:?}");
     std::fs::write(go, "").unwrap();
     assert_eq!(leader.exits(701).await[0].cause, "GPU_FAULT");
@@ -78,17 +78,17 @@ async fn a_gpu_with_a_passing_trouble_comes_back_by_itself() {
         (r#"{"do":"asks","gpu":4,"reboot":true}"#, "DRIVER_ASKS"),
     ] {
         say(&site, trouble);
-        let fact = told(&leader, 4, "DRAIN_WHEN_IDLE").await;
+        let fact = wait_for_health(&leader, 4, "DRAIN_WHEN_IDLE").await;
         assert!(fact.reason.starts_with(word) && !fact.end_lease, "{fact:?}");
         say(&site, r#"{"do":"reset","gpu":4}"#);
-        told(&leader, 4, "OK").await;
+        wait_for_health(&leader, 4, "OK").await;
     }
     say(&site, r#"{"do":"hang","on":true}"#);
-    assert!(told(&leader, 4, "DRAIN_WHEN_IDLE").await.reason.starts_with("DRIVER_HANGS"));
+    assert!(wait_for_health(&leader, 4, "DRAIN_WHEN_IDLE").await.reason.starts_with("DRIVER_HANGS"));
     say(&site, r#"{"do":"hang","on":false}"#);
-    told(&leader, 4, "OK").await;
+    wait_for_health(&leader, 4, "OK").await;
     say(&site, r#"{"do":"slow","gpu":4,"by":"heat"}"#);
-    assert!(told(&leader, 4, "DRAIN_WHEN_IDLE").await.reason.starts_with("SLOWED: heat"));
+    assert!(wait_for_health(&leader, 4, "DRAIN_WHEN_IDLE").await.reason.starts_with("SLOWED: heat"));
 }
 
 /// The leader keeps the last word that it hears, and the agent tells only changes.
@@ -101,7 +101,7 @@ async fn a_late_report_does_not_undo_a_newer_one() {
         say(&site, &format!(r#"{{"do":"fabric","gpu":{gpu}}}"#));
         leader.until("the report has come", |state| state.next_health.is_none().then_some(())).await;
         say(&site, &format!(r#"{{"do":"reset","gpu":{gpu}}}"#));
-        told(&leader, gpu, "OK").await;
+        wait_for_health(&leader, gpu, "OK").await;
         // Longer than the first report and its repetition take.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let last = leader.state().health.last().cloned().unwrap();
@@ -121,9 +121,9 @@ async fn a_gpu_on_which_something_is_left_takes_no_job() {
     leader.grant("n1", on(&gpus[1], 712), &["true"]);
     let failed = leader.failure(712).await;
     assert!(failed.node_fault && failed.why.starts_with("DIRTY: process "), "{failed:?}");
-    told(&leader, 1, "DIRTY").await;
+    wait_for_health(&leader, 1, "DIRTY").await;
     say(&site, r#"{"do":"reset","gpu":1}"#);
-    told(&leader, 1, "OK").await;
+    wait_for_health(&leader, 1, "OK").await;
 }
 
 async fn a_check_that_fails_keeps_jobs_away_until_it_passes() {
@@ -181,7 +181,7 @@ async fn a_machine_that_fails_three_users_finds_its_weak_gpu() {
         leader.grant("n1", on(&gpus[0], token), &[]);
         leader.exits(token).await;
     }
-    let fact = told(&leader, 5, "QUARANTINED").await;
+    let fact = wait_for_health(&leader, 5, "QUARANTINED").await;
     assert!(fact.reason.starts_with("its memory changes") && !fact.end_lease, "{fact:?}");
     leader.grant("n1", on(&gpus[0], 741), &["true"]);
     assert_eq!(leader.exits(741).await[0].exit.as_ref().unwrap().code, 0);

@@ -4,14 +4,14 @@ use std::fs::{self, File};
 use std::path::PathBuf;
 
 use gpu_agent::clock::boot_ms;
-use gpu_agent::shim::record::{self, Ended, Outcome};
+use gpu_agent::shim::record::{self, ExitRecord, Outcome};
 use proto::v1::step_call::What;
 use proto::v1::{DesiredLease, JobBody};
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat, open};
 
 use crate::leader::{Leader, lease, said};
-use crate::site::{Site, until, with_argument, word};
-use crate::steps::{Talk, shell};
+use crate::site::{TestNode, until, with_argument, word};
+use crate::steps::{StepCaller, shell};
 use crate::tests;
 
 tests![a_start_that_is_held_up_goes_on_only_within_its_lease, a_step_that_is_held_up_does_not_start_after_the_lease,];
@@ -49,7 +49,7 @@ impl Hanging {
 }
 
 async fn a_start_that_is_held_up_goes_on_only_within_its_lease() {
-    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     let marks = tempfile::tempdir().unwrap();
     let hold_up = async |token: u64, terminal: bool| {
@@ -74,7 +74,7 @@ async fn a_start_that_is_held_up_goes_on_only_within_its_lease() {
     for (token, log) in late {
         let (_log, dir) = (log.answer(), site.rank_dir(token, 0));
         until("its end is recorded", || dir.join(record::EXIT).exists()).await;
-        let outcome = Ended::read(&dir).unwrap().unwrap().outcome;
+        let outcome = ExitRecord::read(&dir).unwrap().unwrap().outcome;
         assert_eq!(outcome, Outcome::LaunchFailed { node_fault: true, in_vain: false, why: TOO_LATE.into() });
     }
     let ran: Vec<_> = fs::read_dir(marks.path()).unwrap().map(|mark| mark.unwrap().file_name()).collect();
@@ -82,13 +82,13 @@ async fn a_start_that_is_held_up_goes_on_only_within_its_lease() {
 }
 
 async fn a_step_that_is_held_up_does_not_start_after_the_lease() {
-    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     leader.grant("n1", short(834), &["sleep", &word(834)]);
     leader.started(834).await;
     let variables = Hanging::at(site.rank_dir(834, 0).join(record::GO));
-    let step = async { Talk::with(&address, 834, What::Start(shell("echo ran"))).await.ended().await };
+    let step = async { StepCaller::with(&address, 834, What::Start(shell("echo ran"))).await.ended().await };
     let disk = async {
         variables.holds(site.shim(834, 0).number).await;
         leader.state().muted = true;

@@ -10,7 +10,7 @@ use proto::v1::DesiredLease;
 use proto::v1::report_item::What;
 
 use crate::leader::{Leader, lease, said};
-use crate::site::{Site, is_root, signal, until, with_argument, word};
+use crate::site::{TestNode, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -50,7 +50,7 @@ async fn a_shim_that_is_stopped_or_hangs_keeps_the_deadline() {
     let leader = Leader::start().await;
     // Only the agent that has no timers lives to the end.
     let kinds: [&[&str]; 4] = [&["root"], &["root", "awake"], &["root", "weak"], &["root", "no_timers"]];
-    let mut sites: Vec<Site> = (0..).zip(kinds).map(|(at, kind)| Site::with(&format!("n{at}"), kind)).collect();
+    let mut sites: Vec<TestNode> = (0..).zip(kinds).map(|(at, kind)| TestNode::with(&format!("n{at}"), kind)).collect();
     sites.iter_mut().for_each(|site| site.start(&leader.addr));
     // Token, site, ranks, and whether its shims hang; else they are stopped.
     let jobs = [
@@ -92,7 +92,7 @@ async fn a_shim_that_is_stopped_or_hangs_keeps_the_deadline() {
         }
     }
     leader.state().muted = true;
-    sites[..3].iter_mut().for_each(Site::kill_agent);
+    sites[..3].iter_mut().for_each(TestNode::kill_agent);
     for (token, ..) in jobs {
         until(&format!("{token} is dead"), || with_argument(&word(token)).is_empty()).await;
     }
@@ -113,7 +113,7 @@ const WORKER: &str = "#include <sys/prctl.h>\n#include <unistd.h>\n\
 async fn processes_that_are_hidden_or_may_not_be_killed_are_never_taken_for_dead() {
     const TEST: &str = "processes_that_are_hidden_or_may_not_be_killed";
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["weak"]);
+    let mut site = TestNode::with("n1", &["weak"]);
     if !site.start_unprivileged(&leader.addr) {
         return eprintln!("SKIPPED: {TEST}: needs root, unshare, setpriv, and a test that others may execute");
     }
@@ -164,7 +164,7 @@ async fn processes_that_are_hidden_or_may_not_be_killed_are_never_taken_for_dead
 async fn an_end_that_waits_for_a_leader_is_told_with_its_true_age() {
     const AWAY_MS: u64 = 500;
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let refuse_a_while = async || {
         let tried = async || {
@@ -193,7 +193,7 @@ async fn an_end_that_waits_for_a_leader_is_told_with_its_true_age() {
 }
 
 async fn a_stopped_visitor_of_its_namespace_keeps_no_job_from_its_end() {
-    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     let has_namespace = leader.registered(1).await.machine.unwrap().kill == "pidns";
     if !has_namespace || !is_root() || Command::new("nsenter").arg("--version").output().is_err() {
@@ -216,7 +216,7 @@ async fn a_job_may_signal_its_parent() {
     // The last signal comes from a process that has ended when the shim sees it.
     let script = "for name in ALRM USR2 PIPE 34 HUP INT QUIT; do kill -$name $PPID; done; sleep 0.2; kill $PPID";
     for (kind, ranks) in [(&["root", "weak"][..], 1), (&["root"], 1), (&["root"], 2)] {
-        let (leader, mut site) = (Leader::start().await, Site::with("n1", kind));
+        let (leader, mut site) = (Leader::start().await, TestNode::with("n1", kind));
         site.start(&leader.addr);
         leader.registered(1).await;
         leader.grant("n1", DesiredLease { ranks, world_size: ranks, ..lease(823) }, &["sh", "-c", script]);

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::leader::{Leader, lease};
-use crate::site::Site;
+use crate::site::TestNode;
 use crate::tests;
 
 tests![
@@ -19,7 +19,7 @@ tests![
 async fn a_limit_on_files_ends_no_job_and_its_log_names_it() {
     let leader = Leader::start().await;
     // In a namespace of its own the shim would be spared the signal that comes with the limit.
-    let mut site = Site::with("n1", &["root", "weak", "largest=1048576"]);
+    let mut site = TestNode::with("n1", &["root", "weak", "largest=1048576"]);
     site.start(&leader.addr);
     leader.grant("n1", lease(601), &["sh", "-c", "seq 300000; exit 3"]);
     assert_eq!(leader.exits(601).await[0].exit.as_ref().unwrap().code, 3);
@@ -33,7 +33,7 @@ async fn a_limit_on_cpu_time_is_lifted_for_jobs() {
     // Not every root may lift a hard limit. What is left ends with the signal that tells the cause.
     for (token, limit, else_wanted) in [(603, "soft_cpu=600", LIFTED), (604, "hard_cpu=600", "599\n600\n")] {
         let leader = Leader::start().await;
-        let mut site = Site::with("n1", &["root", limit]);
+        let mut site = TestNode::with("n1", &["root", limit]);
         site.start(&leader.addr);
         leader.grant("n1", lease(token), &["sh", "-c", "ulimit -St; ulimit -Ht"]);
         leader.exits(token).await;
@@ -49,7 +49,7 @@ async fn a_job_is_not_spared_as_its_agent_is() {
         return;
     }
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "spared"]);
+    let mut site = TestNode::with("n1", &["root", "spared"]);
     site.start(&leader.addr);
     leader.grant("n1", lease(602), &["cat", "/proc/self/oom_score_adj"]);
     leader.exits(602).await;
@@ -58,7 +58,7 @@ async fn a_job_is_not_spared_as_its_agent_is() {
 
 async fn a_job_writes_core_dumps_only_if_it_asks_for_them() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.grant("n1", lease(605), &["sh", "-c", "ulimit -Sc; ulimit -Hc; ulimit -Sc $(ulimit -Hc); ulimit -Sc"]);
     leader.exits(605).await;
@@ -72,7 +72,7 @@ async fn a_job_hears_the_signals_that_its_agent_ignores() {
     const NONE: &str = "SigIgn:\t0000000000000000\n";
     for (token, containment) in [(610, "root"), (620, "weak")] {
         let leader = Leader::start().await;
-        let mut site = Site::with("n1", &["root", "deaf", containment]);
+        let mut site = TestNode::with("n1", &["root", "deaf", containment]);
         site.start(&leader.addr);
         for (token, ranks) in [(token, 1), (token + 1, 1), (token + 2, 2)] {
             let command = ["sh", "-c", "grep SigIgn /proc/self/status; exit 3"];
@@ -87,7 +87,7 @@ async fn a_job_hears_the_signals_that_its_agent_ignores() {
 /// Its user may have no right to the file; and a lock on it would keep the next agent from starting.
 async fn a_job_gets_no_file_that_its_agent_has_inherited() {
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "open_file"]);
+    let mut site = TestNode::with("n1", &["root", "open_file"]);
     site.start(&leader.addr);
     for (token, ranks) in [(607, 1), (608, 2)] {
         let of_job_and_shim = ["sh", "-c", "echo /proc/self/fd/77* /proc/$PPID/fd/77* /proc/self/fd/2*"];
@@ -105,7 +105,7 @@ async fn a_job_keeps_transparent_huge_pages() {
     if !status.contains("THP_enabled:\t1") {
         return eprintln!("SKIPPED: a_job_keeps_transparent_huge_pages: they are disabled here");
     }
-    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     site.start(&leader.addr);
     for (token, ranks) in [(630, 1), (631, 2)] {
         leader.grant(

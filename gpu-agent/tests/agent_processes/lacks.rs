@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use proto::v1::{DesiredLease, JobBody, report_item::What};
 
 use crate::leader::{Leader, State, lease, said};
-use crate::site::{Site, is_root, until};
+use crate::site::{TestNode, is_root, until};
 use crate::tests;
 
 tests![
@@ -17,7 +17,7 @@ tests![
 
 async fn a_job_is_given_back_where_its_directory_or_program_is_missing() {
     let leader = Leader::start().await;
-    let mut site = Site::new("gpu1");
+    let mut site = TestNode::new("gpu1");
     site.start(&leader.addr);
     leader.registered(1).await;
     leader.state().elsewhere = true;
@@ -62,7 +62,7 @@ async fn a_closed_directory_above_those_of_jobs_is_told_until_it_is_open() {
         return;
     }
     let leader = Leader::start().await;
-    let mut site = Site::with("gpu1", &["as=nobody"]);
+    let mut site = TestNode::with("gpu1", &["as=nobody"]);
     let dir = site.dir.path().to_owned();
     let set_mode = |mode| fs::set_permissions(&dir, Permissions::from_mode(mode)).unwrap();
     set_mode(0o700);
@@ -80,7 +80,7 @@ async fn a_closed_directory_above_those_of_jobs_is_told_until_it_is_open() {
 
 async fn ranks_that_do_not_reach_the_first_one_do_not_start() {
     let leader = Leader::start().await;
-    let mut site = Site::new("gpu2");
+    let mut site = TestNode::new("gpu2");
     site.start(&leader.addr);
     let half = DesiredLease { world_size: 2, nodes: 2, node_rank: 1, first_rank: 1, go: false, ..lease(821) };
     leader.grant("gpu2", half, &["echo", "ran"]);

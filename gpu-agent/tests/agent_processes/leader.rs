@@ -16,7 +16,7 @@ use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
 pub const CLUSTER: &str = "00112233445566778899aabbccddeeff";
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub struct State {
@@ -128,7 +128,7 @@ impl Leader {
             if let Some(found) = look(&self.state()) {
                 return found;
             }
-            assert!(began.elapsed() < PATIENCE, "waited in vain for {what}; told: {:#?}", self.state().reports);
+            assert!(began.elapsed() < WAIT_TIMEOUT, "waited in vain for {what}; told: {:#?}", self.state().reports);
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }

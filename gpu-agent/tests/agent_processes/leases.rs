@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use gpu_agent::clock::boot_ms;
-use gpu_agent::shim::control::Control;
-use gpu_agent::shim::record::{self, Cause, Ended, Outcome};
+use gpu_agent::shim::control::ControlPage;
+use gpu_agent::shim::record::{self, Cause, ExitRecord, Outcome};
 use proto::v1::agent_logs_client::AgentLogsClient;
 use proto::v1::{DesiredLease, IdentifyRequest};
 
 use crate::leader::{Leader, lease};
-use crate::site::{AWAIT_RELEASE, Site, has_status, signal, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, TestNode, has_status, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -40,7 +40,7 @@ fn short(token: u64) -> DesiredLease {
 }
 
 /// Ignores SIGTERM: only SIGKILL ends it.
-async fn deaf(site: &mut Site, leader: &Leader, lease: DesiredLease) -> String {
+async fn deaf(site: &mut TestNode, leader: &Leader, lease: DesiredLease) -> String {
     let word = word(lease.token);
     let script = format!("trap '' TERM; echo up; while true; do sleep {word}; done");
     site.start(&leader.addr);
@@ -52,27 +52,27 @@ async fn deaf(site: &mut Site, leader: &Leader, lease: DesiredLease) -> String {
 }
 
 /// When and why the rank exited. The shim's timestamp excludes the delays of the disk, the agent and the test.
-async fn recorded_exit(site: &Site, token: u64) -> (u64, Cause) {
+async fn recorded_exit(site: &TestNode, token: u64) -> (u64, Cause) {
     let dir = site.rank_dir(token, 0);
     until("the exit record", || dir.join(record::EXIT).exists()).await;
-    match Ended::read(&dir).unwrap().unwrap().outcome {
+    match ExitRecord::read(&dir).unwrap().unwrap().outcome {
         Outcome::Exited { at, cause, .. } => (at, cause),
         other => panic!("{other:?}"),
     }
 }
 
-fn control(site: &Site, token: u64) -> Control {
-    Control::open(&site.rank_dir(token, 0).join(record::CONTROL)).unwrap()
+fn control(site: &TestNode, token: u64) -> ControlPage {
+    ControlPage::open(&site.rank_dir(token, 0).join(record::CONTROL)).unwrap()
 }
 
 /// Waits until the lease has been extended to at least a whole TTL from now.
-async fn renewed(site: &Site, token: u64) {
+async fn renewed(site: &TestNode, token: u64) {
     let (control, now) = (control(site, token), boot_ms());
     until("the lease is renewed", || control.deadline() >= now + TTL).await;
 }
 
 /// Call it once the agent has fallen silent.
-async fn dies_in_time(site: &Site, token: u64, word: &str) {
+async fn dies_in_time(site: &TestNode, token: u64, word: &str) {
     let silent = boot_ms();
     let (at, cause) = recorded_exit(site, token).await;
     assert_eq!((cause, with_argument(word)), (Cause::LeaseEnd, vec![]));
@@ -83,7 +83,7 @@ async fn dies_in_time(site: &Site, token: u64, word: &str) {
 
 async fn the_deadline_kills_the_job_although_the_agent_is_stopped() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let word = deaf(&mut site, &leader, short(201)).await;
     tokio::time::sleep(Duration::from_millis(2 * TTL)).await;
     assert!(!with_argument(&word).is_empty(), "heartbeats keep it alive past its ttl");
@@ -96,7 +96,7 @@ async fn the_deadline_kills_the_job_although_the_agent_is_stopped() {
 
 async fn the_deadline_kills_the_job_although_the_agent_is_dead() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let word = deaf(&mut site, &leader, short(202)).await;
     renewed(&site, 202).await;
     site.kill_agent();
@@ -105,7 +105,7 @@ async fn the_deadline_kills_the_job_although_the_agent_is_dead() {
 
 async fn a_job_that_heeds_sigterm_ends_a_grace_before_its_deadline() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let script = "trap 'echo saved; exit 4' TERM; echo up; while true; do sleep 0.05; done";
     leader.grant("n1", short(203), &["sh", "-c", script]);
@@ -120,7 +120,7 @@ async fn a_job_that_heeds_sigterm_ends_a_grace_before_its_deadline() {
 
 async fn a_stop_is_a_signal_and_after_the_grace_a_kill() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let word = deaf(&mut site, &leader, DesiredLease { kill_grace_ms: 600, ..lease(204) }).await;
     let began = boot_ms();
     leader.change("n1", |leases| leases[0].stop = "CANCELLED".into());
@@ -142,7 +142,7 @@ async fn what_a_rank_started_may_save_its_work_after_the_rank_died_of_the_signal
         (215, |lease| lease.limit_ms = 1),
     ];
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     for (token, stop) in ways {
         let saver = "trap \"sleep 0.4; echo saved; exit 0\" TERM; echo up; while :; do sleep 0.02; done";
@@ -171,7 +171,7 @@ async fn a_script_saves_although_it_waits_for_a_program() {
         (285, |lease| lease.limit_ms = 1),
     ];
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     for (token, stop) in ways {
         let script = format!("trap 'echo saved; exit 4' TERM USR1; echo up; sleep {}; echo next", word(token));
@@ -190,7 +190,7 @@ async fn a_script_saves_although_it_waits_for_a_program() {
 /// It writes through a `tee` that would die of the signal, and the shell above has a next command.
 async fn what_saves_its_work_keeps_the_processes_that_it_needs() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let saver = "trap \"sleep 0.4; echo saved; exit 0\" TERM; echo up; while :; do sleep 0.02; done";
     let script = format!("sh -c '{saver}' | tee copy; echo next");
@@ -208,7 +208,7 @@ async fn what_saves_its_work_keeps_the_processes_that_it_needs() {
 
 async fn a_daemon_gets_the_signal_and_so_does_a_process_whose_name_is_no_text() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let saver = "trap \"echo saved; exit 0\" TERM; echo up; while :; do sleep 0.02; done";
     let scripts = [
@@ -229,7 +229,7 @@ async fn a_daemon_gets_the_signal_and_so_does_a_process_whose_name_is_no_text() 
 /// `exec > >(tee log)` is how scripts keep a copy of their output, and bash does not wait for the `tee`.
 async fn what_a_script_printed_last_is_passed_on_after_its_end() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let script = "exec > >(cat; sleep 0.1; echo through); sleep 0.2; echo last";
     leader.grant("n1", lease(281), &["bash", "-c", script]);
@@ -246,7 +246,7 @@ async fn what_a_script_printed_last_is_passed_on_after_its_end() {
 
 async fn what_outlives_a_command_is_killed_and_named() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let word = word(282);
     let script = format!("sleep {word} & until [ \"$(cat /proc/$!/comm)\" = sleep ]; do :; done");
@@ -263,7 +263,7 @@ async fn what_outlives_a_command_is_killed_and_named() {
 /// its checkpoint.
 async fn work_that_a_shutdown_cut_off_is_no_success() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     for (token, shim_too, rank_too) in [(216, true, false), (217, true, true), (218, false, true)] {
         let word = word(token);
@@ -287,7 +287,7 @@ async fn work_that_a_shutdown_cut_off_is_no_success() {
 
 async fn an_attempt_that_the_set_lacks_is_killed() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.grant("n1", lease(205), &["sleep", &word(205)]);
     leader.started(205).await;
@@ -298,7 +298,7 @@ async fn an_attempt_that_the_set_lacks_is_killed() {
 
 async fn the_time_limit_ends_a_rank() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let limited = DesiredLease { limit_ms: 500, ..lease(206) };
     let began = Instant::now();
@@ -310,7 +310,7 @@ async fn the_time_limit_ends_a_rank() {
 
 async fn a_gpu_passes_to_the_next_attempt_only_when_the_last_is_gone() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     let on_gpu = |lease: DesiredLease| DesiredLease { gpu_uuids: vec!["GPU-a".into()], gpus_per_rank: 1, ..lease };
     let first = on_gpu(DesiredLease { kill_grace_ms: 500, ..lease(207) });
     let word = deaf(&mut site, &leader, first).await;
@@ -327,7 +327,7 @@ async fn a_machine_that_wakes_past_the_deadline_kills_before_anything_else() {
     let leader = Leader::start().await;
     let clock = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(clock.path(), "0").unwrap();
-    let mut site = Site::with("n1", &["root", &format!("leap={}", clock.path().display())]);
+    let mut site = TestNode::with("n1", &["root", &format!("leap={}", clock.path().display())]);
     let word = deaf(&mut site, &leader, DesiredLease { ttl_ms: 30_000, ..short(209) }).await;
     let shim = site.shim(209, 0);
     let mut asleep = with_argument(&word);
@@ -350,7 +350,7 @@ async fn under_dev_a_job_outlives_the_machines_sleep() {
     let leader = Leader::start().await;
     let clock = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(clock.path(), "0").unwrap();
-    let mut site = Site::with("n1", &["root", "awake", &format!("leap={}", clock.path().display())]);
+    let mut site = TestNode::with("n1", &["root", "awake", &format!("leap={}", clock.path().display())]);
     let word = deaf(&mut site, &leader, DesiredLease { ttl_ms: 30_000, ..short(214) }).await;
     std::fs::write(clock.path(), "400000").unwrap();
     // Agent and shim look at their clocks with each of these.
@@ -362,16 +362,16 @@ async fn under_dev_a_job_outlives_the_machines_sleep() {
 }
 
 async fn daemons_of_a_rank_die_with_it() {
-    daemons_die(Site::new("n1"), 210).await;
+    daemons_die(TestNode::new("n1"), 210).await;
 }
 
 async fn daemons_of_a_rank_die_with_it_without_namespaces() {
-    daemons_die(Site::with("n1", &["root", "weak"]), 212).await;
+    daemons_die(TestNode::with("n1", &["root", "weak"]), 212).await;
 }
 
 /// Forked twice, in sessions of their own, deaf, and one with an empty environment: gone when the rank's own process
 /// ends, and gone at the deadline.
-async fn daemons_die(mut site: Site, token: u64) {
+async fn daemons_die(mut site: TestNode, token: u64) {
     let leader = Leader::start().await;
     site.start(&leader.addr);
     let daemons = |word: &str| {

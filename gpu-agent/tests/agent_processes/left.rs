@@ -10,7 +10,7 @@ use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tonic::Code;
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, is_root};
+use crate::site::{TestNode, is_root};
 use crate::tests;
 
 tests![
@@ -45,7 +45,7 @@ pub async fn fetch(
 
 async fn what_a_job_left_is_listed_and_fetched() {
     let leader = Leader::start().await;
-    let mut site = Site::new("gpu1");
+    let mut site = TestNode::new("gpu1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     let script = "mkdir -p out/deep; printf model > model.pt; head -c 700000 /dev/zero > out/deep/big; ln -s ../../part up; \
@@ -82,7 +82,7 @@ async fn what_a_job_left_is_listed_and_fetched() {
 
 async fn fetch_sends_more_files_than_the_agent_may_open() {
     let leader = Leader::start().await;
-    let mut site = Site::new("gpu1");
+    let mut site = TestNode::new("gpu1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     leader.grant("gpu1", lease(702), &["sh", "-c", "seq 400 | xargs touch"]);
@@ -97,7 +97,7 @@ async fn fetch_reads_with_the_rights_of_the_job() {
         return eprintln!("SKIPPED: fetch_reads_with_the_rights_of_the_job: needs root");
     }
     let leader = Leader::start().await;
-    let mut site = Site::with("gpu1", &["as=nobody"]);
+    let mut site = TestNode::with("gpu1", &["as=nobody"]);
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     leader.grant("gpu1", lease(703), &["sh", "-c", "umask 077; printf model > own"]);

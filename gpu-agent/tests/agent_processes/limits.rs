@@ -8,7 +8,7 @@ use proto::v1::report_item::What;
 use proto::v1::{Consumption, DesiredLease, Exit};
 
 use crate::leader::{Leader, lease, said};
-use crate::site::{Site, is_alive, signal, until, with_argument, word};
+use crate::site::{TestNode, is_alive, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -36,7 +36,7 @@ async fn enforced(leader: &Leader, resource: &str) -> String {
     leader.registered(1).await.machine.unwrap().enforced[resource].clone()
 }
 
-async fn ends_alone(leader: &Leader, site: &Site, tokens: [u64; 3]) {
+async fn ends_alone(leader: &Leader, site: &TestNode, tokens: [u64; 3]) {
     let [neighbour, greedy, recovers] = tokens;
     let word = word(neighbour);
     leader.grant("n1", DesiredLease { mem_limit_mib: 64, ..lease(neighbour) }, &["sleep", &word]);
@@ -62,7 +62,7 @@ async fn ends_alone(leader: &Leader, site: &Site, tokens: [u64; 3]) {
 
 async fn a_process_ends_alone_when_its_rank_needs_more_memory_than_it_may_have() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     if enforced(&leader, "memory").await == "watched" {
         eprintln!("SKIPPED in part: a_process_ends_alone: no control group can limit memory here, so it is watched");
@@ -72,7 +72,7 @@ async fn a_process_ends_alone_when_its_rank_needs_more_memory_than_it_may_have()
 
 async fn memory_is_watched_where_no_control_group_can_be_made() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     if !site.start_without_groups(&leader.addr) {
         eprintln!("SKIPPED: memory_is_watched: no mount namespace can be made here");
         return;
@@ -83,7 +83,7 @@ async fn memory_is_watched_where_no_control_group_can_be_made() {
 
 async fn a_share_that_no_one_asked_for_ends_no_job() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.grant("n1", lease(805), &["sh", "-c", "head -c 100000000 /dev/zero | tail | wc -c"]);
     let used = consumed(&leader, 805).await;
@@ -93,7 +93,7 @@ async fn a_share_that_no_one_asked_for_ends_no_job() {
 
 async fn a_job_can_not_take_the_cores_of_others() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     if !enforced(&leader, "cores").await.starts_with("cgroup") {
         eprintln!("SKIPPED: a_job_can_not_take_the_cores_of_others: no control group can bind jobs to cores here");
@@ -109,7 +109,7 @@ async fn a_job_can_not_take_the_cores_of_others() {
 
 async fn a_job_opens_no_gpu_of_others() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let make = |name: &str, major: &str, minor: &str| -> Option<PathBuf> {
         let path = site.dir.path().join(name);
@@ -133,9 +133,9 @@ async fn a_job_opens_no_gpu_of_others() {
 
 async fn control_groups_go_with_their_ranks() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
-    let groups = |site: &Site, token: u64| -> Vec<PathBuf> {
+    let groups = |site: &TestNode, token: u64| -> Vec<PathBuf> {
         gpu_agent::shim::record::groups(&site.rank_dir(token, 0)).into_iter().filter(|group| group.exists()).collect()
     };
     for token in [808, 809] {

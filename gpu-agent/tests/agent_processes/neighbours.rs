@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use proto::v1::DesiredLease;
 
 use crate::leader::{Leader, lease};
-use crate::site::{Site, signal, with_argument, word};
+use crate::site::{TestNode, signal, with_argument, word};
 use crate::tests;
 
 tests![
@@ -15,9 +15,9 @@ tests![
 ];
 
 /// Two agents that find the same GPUs, which no concurrent test has.
-fn twins(extra: &[&str]) -> (Site, Site) {
+fn twins(extra: &[&str]) -> (TestNode, TestNode) {
     let site = || {
-        let site = Site::with("n1", &["root", "gpus=sim:dgx1-v100"]).and(extra);
+        let site = TestNode::with("n1", &["root", "gpus=sim:dgx1-v100"]).and(extra);
         std::fs::write(site.dir.path().join("machine"), format!("{:08x}", std::process::id()).repeat(4)).unwrap();
         site
     };

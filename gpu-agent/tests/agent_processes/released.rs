@@ -7,7 +7,7 @@ use std::process::Command;
 use proto::v1::DesiredLease;
 
 use crate::leader::{Leader, lease};
-use crate::site::{AWAIT_RELEASE, Site, signal, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, TestNode, signal, until, with_argument, word};
 use crate::tests;
 
 tests![agents_of_released_versions_and_ours_take_over_from_each_other];
@@ -45,7 +45,7 @@ async fn agents_of_released_versions_and_ours_take_over_from_each_other() {
 /// What one agent started, the other ends: one attempt when it is told to, one whose shim was killed, and one that ended meanwhile.
 async fn take_over(first: Option<&Path>, then: Option<&Path>) {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start_with(first, &leader.addr);
     let words = [251, 252].map(word);
     for (token, word) in [251, 252].into_iter().zip(&words) {

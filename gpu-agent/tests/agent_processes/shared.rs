@@ -4,10 +4,10 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use gpu_agent::shim::record::replace;
+use gpu_agent::shim::record::write_atomically;
 
 use crate::leader::Leader;
-use crate::site::Site;
+use crate::site::TestNode;
 use crate::tests;
 
 tests![an_agent_leaves_the_directory_of_another_live_machine_alone];
@@ -17,12 +17,12 @@ fn note(dir: &Path, ms: u64) {
     let note = format!(
         r#"{{"boot":"another","boot_ms":{ms},"wall_ms":{ms},"for_ms":0,"machine":"n1","address":"10.0.0.1:7500"}}"#
     );
-    replace(&dir.join("clock"), note.as_bytes(), false).unwrap();
+    write_atomically(&dir.join("clock"), note.as_bytes(), false).unwrap();
 }
 
 async fn an_agent_leaves_the_directory_of_another_live_machine_alone() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n2");
+    let mut site = TestNode::new("n2");
     let dir = site.dir.path().to_owned();
     note(&dir, 0);
     let other = tokio::spawn(async move {

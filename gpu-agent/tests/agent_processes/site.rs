@@ -8,9 +8,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use gpu_agent::Options;
-use gpu_agent::agent::containers::{Kind, Programs};
+use gpu_agent::agent::containers::{RuntimeKind, RuntimeChoice};
 use gpu_agent::shim::contain::may_kill_in;
-use gpu_agent::shim::groups::Own;
+use gpu_agent::shim::groups::ProcessCgroups;
 use gpu_agent::shim::limits;
 use gpu_agent::shim::record::{self, Containment, Pid};
 use proto::v1::{ReadLogRequest, agent_logs_client::AgentLogsClient};
@@ -20,17 +20,17 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 pub const AGENT: &str = "agent";
 pub const SHIM: &str = "shim";
 
-/// A shell command that waits for [`Site::release`].
+/// A shell command that waits for [`TestNode::release`].
 pub const AWAIT_RELEASE: &str = "until [ -e release ]; do sleep 0.02; done";
 
-pub struct Site {
+pub struct TestNode {
     pub name: String,
     pub dir: tempfile::TempDir,
     agent: Option<Child>,
     extra: Vec<String>,
 }
 
-impl Site {
+impl TestNode {
     pub fn new(name: &str) -> Self {
         Self::with(name, &["root"])
     }
@@ -192,7 +192,7 @@ impl Site {
     }
 }
 
-impl Drop for Site {
+impl Drop for TestNode {
     fn drop(&mut self) {
         if let Some(agent) = &mut self.agent {
             signal(agent.id() as i32, "CONT");
@@ -209,7 +209,7 @@ impl Drop for Site {
                         std::thread::sleep(Duration::from_millis(1));
                     }
                 }
-                limits::dissolve(&record::groups(&rank.path()));
+                limits::remove_cgroups(&record::groups(&rank.path()));
             }
         }
     }
@@ -257,7 +257,7 @@ pub async fn until(what: &str, is: impl Fn() -> bool) {
 
 /// The control group (v2) of this process, if agents can hold jobs together by groups below it.
 pub fn own_cgroup() -> Option<PathBuf> {
-    Own::find().v2.filter(|base| may_kill_in(base))
+    ProcessCgroups::find().v2.filter(|base| may_kill_in(base))
 }
 
 pub fn is_root() -> bool {
@@ -333,8 +333,8 @@ pub fn agent_main(args: &[String]) -> i32 {
                 // Taken from the environment.
                 Some(("leap" | "path", _)) => {}
                 Some(("containers", program)) => {
-                    let kind = Kind::ALL.into_iter().find(|kind| kind.word() == program);
-                    options.containers = Programs::Only(kind.unwrap());
+                    let kind = RuntimeKind::ALL.into_iter().find(|kind| kind.as_str() == program);
+                    options.containers = RuntimeChoice::Only(kind.unwrap());
                 }
                 Some(("dying", word)) => options.shim = dying_shim(word),
                 Some(("limit", bytes)) => options.output_limit = Some(bytes.parse().unwrap()),

@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::basics::say;
 use crate::leader::{Leader, lease};
-use crate::site::{AWAIT_RELEASE, Site, follow, is_alive, is_root, signal, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, TestNode, follow, is_alive, is_root, signal, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -37,7 +37,7 @@ fn inode(dir: &Path) -> u64 {
 
 async fn a_job_starts_where_it_was_submitted_if_that_directory_is_here() {
     let leader = Leader::start().await;
-    let mut site = Site::with("gpu1", if is_root() { &["as=nobody"] } else { &[] });
+    let mut site = TestNode::with("gpu1", if is_root() { &["as=nobody"] } else { &[] });
     site.start(&leader.addr);
     leader.registered(1).await;
     let home = tempfile::tempdir().unwrap();
@@ -80,7 +80,7 @@ async fn a_job_starts_where_it_was_submitted_if_that_directory_is_here() {
 
 async fn an_activated_environment_comes_along() {
     let leader = Leader::start().await;
-    let mut site = Site::new("gpu1");
+    let mut site = TestNode::new("gpu1");
     site.start(&leader.addr);
     leader.registered(1).await;
     let venv = tempfile::tempdir().unwrap();
@@ -127,7 +127,7 @@ impl Client {
 
 async fn a_job_reads_what_its_client_has_once_it_waits_for_it() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     let go = site.dir.path().join("go");
@@ -164,7 +164,7 @@ async fn a_job_reads_what_its_client_has_once_it_waits_for_it() {
 
 async fn an_input_ends_with_its_client_and_with_the_agent() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     for token in [222, 223, 224] {
@@ -200,7 +200,7 @@ async fn an_input_ends_with_its_client_and_with_the_agent() {
 async fn a_large_input_arrives_whole() {
     const PIECES: usize = 100;
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     leader.set_body(v1::JobBody { input: true, ..body(229, "wc -c") });
@@ -224,7 +224,7 @@ async fn a_machine_of_an_ipv6_address_is_reached() {
         return;
     }
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "listen=[::1]:0"]);
+    let mut site = TestNode::with("n1", &["root", "listen=[::1]:0"]);
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     leader.grant("n1", lease(226), &["sh", "-c", "echo $MASTER_ADDR $JAX_COORDINATOR_ADDRESS"]);
@@ -234,7 +234,7 @@ async fn a_machine_of_an_ipv6_address_is_reached() {
 
 async fn gpus_are_numbered_until_one_is_lost() {
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:hgx-h100"]);
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:hgx-h100"]);
     site.start(&leader.addr);
     let gpus = leader.registered(1).await.machine.unwrap().gpus;
     let two = [5, 2].map(|slot: usize| gpus[slot].uuid.clone());
@@ -266,7 +266,7 @@ async fn has_namespaces(leader: &Leader, test: &str) -> bool {
 
 async fn ranks_of_one_machine_share_a_pid_namespace() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     if !has_namespaces(&leader, "ranks_of_one_machine_share_a_pid_namespace").await {
         return;
@@ -287,7 +287,7 @@ async fn ranks_of_one_machine_share_a_pid_namespace() {
 
 async fn what_a_rank_leaves_behind_ends_with_it_beside_the_others() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     let (left, stays) = (word(2321), word(2322));
@@ -318,7 +318,7 @@ async fn what_a_rank_leaves_behind_ends_with_it_beside_the_others() {
 
 async fn a_killed_shim_takes_the_ranks_that_share_its_namespace_along() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     if !has_namespaces(&leader, "a_killed_shim_takes_the_ranks_that_share_its_namespace_along").await {
         return;
@@ -339,7 +339,7 @@ async fn a_killed_shim_takes_the_ranks_that_share_its_namespace_along() {
 
 async fn what_an_agent_keeps_is_for_its_user_alone() {
     let leader = Leader::start().await;
-    let mut site = Site::with("n1", &["root", "gpus=sim:hgx-h100"]);
+    let mut site = TestNode::with("n1", &["root", "gpus=sim:hgx-h100"]);
     // As an older agent left it.
     let machine = site.dir.path().join("machine");
     std::fs::write(&machine, "00112233445566778899aabbccddeeff").unwrap();

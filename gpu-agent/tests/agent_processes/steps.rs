@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use gpu_agent::clock::wall_ms;
-use gpu_agent::shim::record::Ended;
+use gpu_agent::shim::record::ExitRecord;
 use proto::v1::agent_steps_client::AgentStepsClient;
 use proto::v1::step_call::What;
 use proto::v1::{
@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use crate::leader::{Leader, lease};
-use crate::site::{AWAIT_RELEASE, Site, until, with_argument, word};
+use crate::site::{AWAIT_RELEASE, TestNode, until, with_argument, word};
 use crate::tests;
 
 tests![
@@ -31,10 +31,10 @@ tests![
     a_job_is_warned_of_its_time_limit_if_it_listens,
 ];
 
-const SOON: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A caller, and what it has heard.
-pub struct Talk {
+pub struct StepCaller {
     to: mpsc::Sender<ToStep>,
     from: Streaming<FromStep>,
     step: u32,
@@ -45,7 +45,7 @@ pub struct Talk {
     end: Option<StepEnd>,
 }
 
-impl Talk {
+impl StepCaller {
     async fn try_to(address: &str, call: StepCall) -> Result<Self, Status> {
         let (to, stream) = mpsc::channel(8);
         to.send(ToStep { call: Some(call), ..Default::default() }).await.unwrap();
@@ -68,7 +68,7 @@ impl Talk {
     }
 
     async fn hear(&mut self) -> Result<(), Status> {
-        let heard = tokio::time::timeout(SOON, self.from.message()).await;
+        let heard = tokio::time::timeout(WAIT_TIMEOUT, self.from.message()).await;
         let heard = heard.unwrap_or_else(|_| panic!("silence after {:?} {:?}", self.output, self.errors))?;
         let message = heard.expect("a status ends it");
         self.step = self.step.max(message.step);
@@ -104,9 +104,9 @@ pub fn shell(script: &str) -> StepStart {
 }
 
 /// A machine with a job that sleeps, and the address of its agent.
-async fn busy(token: u64, lease: DesiredLease) -> (Leader, Site, String) {
+async fn busy(token: u64, lease: DesiredLease) -> (Leader, TestNode, String) {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     leader.grant("n1", lease, &["sleep", "600"]);
@@ -118,14 +118,14 @@ async fn a_step_has_the_ranks_environment_and_its_own_streams() {
     let (_leader, site, address) = busy(801, lease(801)).await;
     let env = [("MINE".to_owned(), "own".to_owned())].into();
     let start = StepStart { env, ..shell("echo $RANK $ARES_JOB_ID $MINE; pwd; cat; echo bad >&2; exit 7") };
-    let mut talk = Talk::with(&address, 801, What::Start(start)).await;
+    let mut talk = StepCaller::with(&address, 801, What::Start(start)).await;
     talk.say(ToStep { input: b"from here\n".as_slice().into(), input_ends: true, ..Default::default() }).await;
     assert_eq!(talk.code().await, 7);
     let work = site.dir.path().canonicalize().unwrap().join("attempts/801/work");
     assert_eq!(talk.output, format!("0 801 own\n{}\nfrom here\n", work.display()));
     assert_eq!((talk.errors.as_str(), site.log(801, 0).as_str()), ("bad\n", ""), "the job's own output has none of it");
     let large = StepStart { cwd: "/".into(), ..shell("pwd; head -c 3000000 /dev/zero | tr '\\0' x") };
-    let mut talk = Talk::with(&address, 801, What::Start(large)).await;
+    let mut talk = StepCaller::with(&address, 801, What::Start(large)).await;
     while talk.end.is_none() {
         talk.hear().await.unwrap();
         talk.say(ToStep { seen: talk.seen, ..Default::default() }).await;
@@ -135,7 +135,7 @@ async fn a_step_has_the_ranks_environment_and_its_own_streams() {
 
 async fn a_step_has_neither_the_script_nor_the_files_of_its_job() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     let out = site.dir.path().join("out");
@@ -144,7 +144,7 @@ async fn a_step_has_neither_the_script_nor_the_files_of_its_job() {
     leader.set_body(JobBody { job_id: 812, argv: vec!["job.sh".into()], attached, ..Default::default() });
     leader.grant("n1", lease(812), &[]);
     leader.started(812).await;
-    let mut talk = Talk::with(&address, 812, What::Start(shell("echo of the step"))).await;
+    let mut talk = StepCaller::with(&address, 812, What::Start(shell("echo of the step"))).await;
     assert_eq!(talk.code().await, 0);
     assert_eq!(talk.output, "of the step\n");
     let written = || std::fs::read_to_string(&out).unwrap_or_default();
@@ -154,7 +154,7 @@ async fn a_step_has_neither_the_script_nor_the_files_of_its_job() {
 
 async fn a_step_that_can_not_start_says_why() {
     let (_leader, _site, address) = busy(802, lease(802)).await;
-    let failure = async |start| Talk::with(&address, 802, What::Start(start)).await.ended().await.failure;
+    let failure = async |start| StepCaller::with(&address, 802, What::Start(start)).await.ended().await.failure;
     let missing = StepStart { argv: vec!["no-such-command".into()], ..Default::default() };
     assert!(failure(missing).await.contains("\"no-such-command\" not found"));
     assert!(failure(StepStart { cwd: "/no/such".into(), ..shell("true") }).await.contains("/no/such"));
@@ -167,7 +167,7 @@ async fn a_step_that_can_not_start_says_why() {
         (call(802, What::Start(shell(&"x".repeat(200_000)))), Code::InvalidArgument),
         (StepCall { token: 802, ..Default::default() }, Code::InvalidArgument),
     ] {
-        let refused = Talk::try_to(&address, call).await.err().unwrap();
+        let refused = StepCaller::try_to(&address, call).await.err().unwrap();
         assert_eq!(refused.code(), code, "{refused}");
     }
 }
@@ -177,7 +177,7 @@ async fn a_step_on_a_terminal_has_its_size_and_its_keys() {
     let size = |rows, columns| Some(TerminalSize { rows, columns });
     let script = "trap 'C=1' INT; stty size; until [ \"$C\" ]; do sleep 0.05; done; stty size </dev/tty; exit 5";
     let start = StepStart { terminal: size(30, 100), ..shell(script) };
-    let mut talk = Talk::with(&address, 803, What::Start(start)).await;
+    let mut talk = StepCaller::with(&address, 803, What::Start(start)).await;
     talk.until(|talk| talk.output.contains("30 100\r\n")).await;
     talk.say(ToStep { size: size(40, 90), ..Default::default() }).await;
     talk.type_in("\u{3}").await;
@@ -189,15 +189,15 @@ async fn steps_share_the_jobs_gpus_or_have_some_for_themselves() {
     let gpu_uuids = vec!["GPU-a".to_owned(), "GPU-b".to_owned()];
     let (_leader, _site, address) = busy(804, DesiredLease { gpu_uuids, gpus_per_rank: 2, ..lease(804) }).await;
     let start = |gpus| What::Start(StepStart { gpus, ..shell("echo $CUDA_VISIBLE_DEVICES; cat") });
-    let line = |talk: &Talk| talk.output.ends_with('\n');
+    let line = |talk: &StepCaller| talk.output.ends_with('\n');
     let mut all = Vec::new();
     for (gpus, wanted) in [(1, "GPU-a\n"), (1, "GPU-b\n"), (0, "GPU-a,GPU-b\n")] {
-        let mut talk = Talk::with(&address, 804, start(gpus)).await;
+        let mut talk = StepCaller::with(&address, 804, start(gpus)).await;
         talk.until(line).await;
         assert_eq!(talk.output, wanted);
         all.push(talk);
     }
-    let mut later = Talk::with(&address, 804, start(1)).await;
+    let mut later = StepCaller::with(&address, 804, start(1)).await;
     later.until(|talk| talk.waits).await;
     all[1].say(ToStep { input_ends: true, ..Default::default() }).await;
     assert_eq!(all[1].code().await, 0);
@@ -207,7 +207,7 @@ async fn steps_share_the_jobs_gpus_or_have_some_for_themselves() {
 
 async fn a_step_goes_on_while_the_agent_starts_anew() {
     let (leader, mut site, address) = busy(805, lease(805)).await;
-    let mut talk = Talk::with(&address, 805, What::Start(shell("cat; exit 4"))).await;
+    let mut talk = StepCaller::with(&address, 805, What::Start(shell("cat; exit 4"))).await;
     talk.type_in("one\n").await;
     talk.until(|talk| talk.output == "one\n").await;
     site.kill_agent();
@@ -215,7 +215,7 @@ async fn a_step_goes_on_while_the_agent_starts_anew() {
     let address = leader.registered(2).await.machine.unwrap().address;
     let what = Some(What::Step(talk.step));
     let call = StepCall { token: 805, what, seen: talk.seen, ..Default::default() };
-    let mut again = Talk::try_to(&address, call).await.unwrap();
+    let mut again = StepCaller::try_to(&address, call).await.unwrap();
     again.say(ToStep { input: b"two\n".as_slice().into(), input_ends: true, ..Default::default() }).await;
     assert_eq!(again.code().await, 4);
     assert_eq!(again.output, "two\n");
@@ -223,7 +223,7 @@ async fn a_step_goes_on_while_the_agent_starts_anew() {
 
 async fn steps_end_with_their_job() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     let go = site.dir.path().join("go");
@@ -232,13 +232,13 @@ async fn steps_end_with_their_job() {
     leader.started(806).await;
     let sleeps = word(806);
     let start = StepStart { argv: vec!["sleep".into(), sleeps.clone()], ..Default::default() };
-    let mut talk = Talk::with(&address, 806, What::Start(start)).await;
+    let mut talk = StepCaller::with(&address, 806, What::Start(start)).await;
     until("the step runs", || !with_argument(&sleeps).is_empty()).await;
     let released_ms = wall_ms();
     std::fs::write(go, "").unwrap();
     assert_eq!(leader.exits(806).await[0].exit.as_ref().unwrap().code, 0);
     assert!(with_argument(&sleeps).is_empty());
-    let ended = Ended::read(&site.rank_dir(806, 0)).unwrap().unwrap();
+    let ended = ExitRecord::read(&site.rank_dir(806, 0)).unwrap().unwrap();
     assert!(ended.wall_ms < released_ms + 1_900, "the job waited for its step: {released_ms}, {ended:?}");
     assert!(ended.left.is_empty(), "the command left nothing behind: {ended:?}");
     let refused = loop {
@@ -254,7 +254,7 @@ async fn a_step_ends_when_its_caller_says_so() {
     let sleeps = word(807);
     let script = format!("trap 'exit 0' TERM; sleep {sleeps} & wait");
     for last in [ToStep { ends: true, ..Default::default() }, ToStep { signal: 15, ..Default::default() }] {
-        let talk = Talk::with(&address, 807, What::Start(shell(&script))).await;
+        let talk = StepCaller::with(&address, 807, What::Start(shell(&script))).await;
         until("the step runs", || !with_argument(&sleeps).is_empty()).await;
         talk.say(last).await;
         until("the step ends", || with_argument(&sleeps).is_empty()).await;
@@ -262,16 +262,16 @@ async fn a_step_ends_when_its_caller_says_so() {
 }
 
 /// A job whose command has a terminal.
-async fn on_terminal(token: u64, argv: &[&str]) -> (Leader, Site, Talk) {
+async fn on_terminal(token: u64, argv: &[&str]) -> (Leader, TestNode, StepCaller) {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     let address = leader.registered(1).await.machine.unwrap().address;
     let argv = argv.iter().map(|word| (*word).to_owned()).collect();
     leader.set_body(JobBody { job_id: token, argv, terminal: true, ..Default::default() });
     leader.grant("n1", lease(token), &[]);
     leader.started(token).await;
-    let talk = Talk::with(&address, token, What::Step(0)).await;
+    let talk = StepCaller::with(&address, token, What::Step(0)).await;
     (leader, site, talk)
 }
 
@@ -295,7 +295,7 @@ async fn a_shell_on_a_terminal_ends_when_its_job_is_stopped() {
 
 async fn a_job_is_warned_of_its_time_limit_if_it_listens() {
     let leader = Leader::start().await;
-    let mut site = Site::new("n1");
+    let mut site = TestNode::new("n1");
     site.start(&leader.addr);
     leader.registered(1).await;
     let listens = "trap 'echo saved; exit 0' USR1; while :; do sleep 0.05; done";

@@ -8,7 +8,7 @@ use proto::v1::{DesiredLease, Exit};
 
 use crate::leader::{Leader, lease};
 use crate::limits::consumed;
-use crate::site::{AWAIT_RELEASE, Site, is_root, until};
+use crate::site::{AWAIT_RELEASE, TestNode, is_root, until};
 use crate::tests;
 
 tests![
@@ -20,14 +20,14 @@ tests![
 
 struct Machine {
     leader: Leader,
-    site: Site,
+    site: TestNode,
     /// Of the latest task.
     token: u64,
 }
 
 impl Machine {
     async fn start(options: &[&str]) -> Self {
-        let (leader, mut site) = (Leader::start().await, Site::new("n1").and(options));
+        let (leader, mut site) = (Leader::start().await, TestNode::new("n1").and(options));
         site.start(&leader.addr);
         Self { leader, site, token: 0 }
     }
@@ -83,7 +83,7 @@ async fn what_a_job_does_to_its_shim_reaches_no_other_job() {
 }
 
 async fn a_job_sees_the_machines_current_mounts_and_none_of_an_earlier_job() {
-    let (leader, mut site) = (Leader::start().await, Site::new("n1"));
+    let (leader, mut site) = (Leader::start().await, TestNode::new("n1"));
     if !site.start_without_groups(&leader.addr) || leader.registered(1).await.machine.unwrap().kill != "pidns" {
         return eprintln!("SKIPPED: a_job_sees_the_machines_current_mounts: needs mount and PID namespaces");
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Parser;
 use jepsen_style_tests::disk::Disk;
-use jepsen_style_tests::faults::{Fault, Need};
+use jepsen_style_tests::faults::{Fault, Prerequisite};
 use jepsen_style_tests::network::Network;
 use jepsen_style_tests::verdict::Verdict;
 use jepsen_style_tests::{cluster, corrupt, nemesis, powercut, reads, replays, report, soak};
@@ -208,7 +208,7 @@ fn main() -> ExitCode {
 fn short(seed: u64) -> Vec<Verdict> {
     let mut faults =
         vec![Fault::KillLeader, Fault::KillAll, Fault::KillAgent, Fault::KillAgentAndShims, Fault::FreezeAgent];
-    match Need::Network.available() {
+    match Prerequisite::Network.available() {
         Ok(()) => faults.extend([Fault::OneWay, Fault::ClientsSeeOldLeader]),
         Err(why) => eprintln!("SKIPPED: no link was broken, that needs root, ip and /dev/net/tun: {why}"),
     }
@@ -229,7 +229,7 @@ fn secure(duration: Duration, seed: u64, out: PathBuf) -> Verdict {
 
 fn power_cuts(cuts: usize, replicas: usize, seed: u64, planted: Option<String>) -> Verdict {
     let bug = planted.as_ref().map(|bug| format!(" --planted {bug}")).unwrap_or_default();
-    told(
+    print_verdict(
         &format!("powercut --cuts {cuts} --replicas {replicas} --seed {seed}{bug}"),
         cluster::block_on(powercut::run(&powercut::Plan { cuts, replicas, seed, planted })),
     )
@@ -237,19 +237,19 @@ fn power_cuts(cuts: usize, replicas: usize, seed: u64, planted: Option<String>) 
 
 fn corrupted(times: usize, seed: u64) -> Verdict {
     let title = format!("corrupt --times {times} --seed {seed}");
-    told(&title, cluster::block_on(corrupt::run(&corrupt::Plan { times, seed, planted: None })))
+    print_verdict(&title, cluster::block_on(corrupt::run(&corrupt::Plan { times, seed, planted: None })))
 }
 
 /// The faults without those that can't be made here; `None` if one of these may not be skipped.
 fn possible(faults: Vec<Fault>, allow_skip: &[Fault], pairs: bool) -> Option<Vec<Fault>> {
-    let wanted = pairs || faults.iter().any(|fault| fault.needs() == Some(Need::Network));
-    let network = if wanted { Need::Network.available() } else { Ok(()) };
+    let wanted = pairs || faults.iter().any(|fault| fault.needs() == Some(Prerequisite::Network));
+    let network = if wanted { Prerequisite::Network.available() } else { Ok(()) };
     if let (true, Err(why)) = (pairs, &network) {
         eprintln!("No pairs on this machine: {why}");
         return None;
     }
     let missing = |fault: &Fault| match fault.needs() {
-        Some(Need::Network) => network.clone().err(),
+        Some(Prerequisite::Network) => network.clone().err(),
         Some(need) => need.available().err(),
         None => None,
     };
@@ -276,7 +276,7 @@ fn soaked(hours: f64, dir: Option<PathBuf>, seed: u64) -> ExitCode {
         eprintln!("--hours {hours} is no time above 0");
         return ExitCode::from(2);
     };
-    if let Err(why) = Need::Network.available().and_then(|()| Disk::available()) {
+    if let Err(why) = Prerequisite::Network.available().and_then(|()| Disk::available()) {
         eprintln!("No soak on this machine: {why}");
         return ExitCode::FAILURE;
     }
@@ -312,7 +312,7 @@ fn soaked(hours: f64, dir: Option<PathBuf>, seed: u64) -> ExitCode {
 
 fn replayed(plan: replays::Plan) -> Verdict {
     let title = format!("replays --ids {} --times {} --seed {}", plan.ids, plan.times, plan.seed);
-    told(&title, cluster::block_on(replays::run(&plan)))
+    print_verdict(&title, cluster::block_on(replays::run(&plan)))
 }
 
 fn directory_of(seed: u64) -> PathBuf {
@@ -328,10 +328,10 @@ fn under_faults(mut plan: nemesis::Plan) -> Verdict {
     let bug = plan.planted.as_ref().map(|bug| format!(", planted {bug}")).unwrap_or_default();
     let (seconds, seed) = (plan.duration.as_secs(), plan.seed);
     let title = format!("nemesis for {seconds} s, seed {seed}{bug}; history and ledger in {}", plan.out.display());
-    if plan.pairs || plan.faults.iter().any(|fault| fault.needs() == Some(Need::Network)) {
+    if plan.pairs || plan.faults.iter().any(|fault| fault.needs() == Some(Prerequisite::Network)) {
         match Network::make(&nemesis::machines(), seed) {
             Ok(network) => plan.network = Some(network),
-            Err(why) => return told(&title, Verdict { empty: vec![why], ..Verdict::default() }),
+            Err(why) => return print_verdict(&title, Verdict { empty: vec![why], ..Verdict::default() }),
         }
     }
     let mut verdict = cluster::block_on(nemesis::run(&plan));
@@ -339,7 +339,7 @@ fn under_faults(mut plan: nemesis::Plan) -> Verdict {
         Ok(path) => verdict.figure("page", path.display()),
         Err(error) => verdict.empty.push(error),
     }
-    told(&title, verdict)
+    print_verdict(&title, verdict)
 }
 
 fn rechecked(dir: &Path) -> Verdict {
@@ -348,10 +348,10 @@ fn rechecked(dir: &Path) -> Verdict {
         Ok(path) => verdict.figure("page", path.display()),
         Err(error) => verdict.empty.push(error),
     }
-    told(&title, verdict)
+    print_verdict(&title, verdict)
 }
 
-fn told(title: &str, verdict: Verdict) -> Verdict {
+fn print_verdict(title: &str, verdict: Verdict) -> Verdict {
     println!("{title}\n{verdict}");
     verdict
 }

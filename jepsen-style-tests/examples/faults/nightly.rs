@@ -5,7 +5,7 @@ use std::process::{Command, ExitCode};
 use std::time::{Duration, SystemTime};
 
 use jepsen_style_tests::disk::Disk;
-use jepsen_style_tests::faults::Need;
+use jepsen_style_tests::faults::Prerequisite;
 
 use crate::fault_runs;
 
@@ -63,7 +63,7 @@ fn parts(seconds: f64, seed: u64, night: &Path, soak: bool) -> Vec<Part> {
 pub fn run(options: &Nightly) -> ExitCode {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).as_ref().map_or(1, Duration::as_secs);
     let seed = options.seed.unwrap_or(now);
-    let soak = Need::Network.available().and_then(|()| Disk::available());
+    let soak = Prerequisite::Network.available().and_then(|()| Disk::available());
     if let Err(why) = &soak {
         eprintln!("SKIPPED: no faults of real processes, they need root, networks and loop devices: {why}");
     }

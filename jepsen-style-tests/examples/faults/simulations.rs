@@ -112,7 +112,7 @@ fn simulate_federation(options: &Sim) -> ExitCode {
     let count = options.seeds.unwrap_or(if wall.is_some() { u64::MAX } else { 1 });
     let limits = seeds::Limits { count, wall, jobs: options.jobs, keep_going: options.keep_going };
     let one = |nth: u64| {
-        let setup = Setup::of(options.seed.wrapping_add(nth));
+        let setup = Setup::from_seed(options.seed.wrapping_add(nth));
         Some((setup, run(setup, options.trace)))
     };
     let (mut counts, mut ran, mut failed, mut simulated_ms) = (BTreeMap::<&str, u64>::new(), 0, 0, 0);
@@ -205,7 +205,7 @@ fn simulate_raft(options: Sim) -> ExitCode {
         quiet: false,
     };
     if let Some(dir) = &options.replay {
-        let broken = |schedule: &raft_sim::corpus::Corpus| campaign::apart(&plan, schedule).broken;
+        let broken = |schedule: &raft_sim::corpus::Corpus| campaign::run_in_subprocess(&plan, schedule).broken;
         return replay(dir, |schedule| broken(schedule).map(|broken| (broken.invariant, broken.detail)));
     }
     let (text, valid) = campaign::conclude(&plan, &campaign::run(&plan));

@@ -1,6 +1,6 @@
 //! The agents of a cluster, their shims, and the power of their machines.
 
-use gpu_agent::agent::fence::{self, Content};
+use gpu_agent::agent::fence::{self, FenceState};
 use gpu_agent::clock::boot_ms;
 use proto::v1;
 use rustix::process::{Pid, Signal, kill_process};
@@ -49,7 +49,7 @@ impl Cluster {
         let shims = self.kill_agent_and_shims(name);
         self.agent_disks[name].power_on()?;
         let fence = std::fs::read_to_string(fence::newest(&self.path().join(name))).unwrap_or_default();
-        let content = fence.split_once('\n').and_then(|(_, json)| serde_json::from_str::<Content>(json).ok());
+        let content = fence.split_once('\n').and_then(|(_, json)| serde_json::from_str::<FenceState>(json).ok());
         let max_token = content.map_or(0, |content| content.max_token);
         self.fences_left.push(FenceLeft { node: name.to_owned(), cut_ms, max_token });
         Ok(shims)

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use super::{Cluster, SOON, read_env};
+use super::{Cluster, WAIT_TIMEOUT, read_env};
 use crate::process::Process;
 
 impl Cluster {
@@ -56,11 +56,11 @@ impl Cluster {
         self.start_replica(at, &["--listen", &api, "--peer-listen", &peer], &[]);
         let env = self.replica_dir(at).join("env");
         let own = || read_env(&env).get("ARES_SERVER").and_then(|all| all.split(',').next().map(str::to_owned));
-        let moved = self.try_until("it has another address", SOON, async |_| own().is_some_and(|own| own != before.0));
+        let moved = self.try_until("it has another address", WAIT_TIMEOUT, async |_| own().is_some_and(|own| own != before.0));
         moved.await.map_err(|error| format!("replica {at}: {error}\n{}", self.replica_log(at)))?;
         self.addresses[at] = own().unwrap_or_default();
         let known =
-            self.try_until("the group knows its address", SOON, async |cluster| cluster.member(at).await.is_some());
+            self.try_until("the group knows its address", WAIT_TIMEOUT, async |cluster| cluster.member(at).await.is_some());
         known.await.map_err(|error| format!("replica {at}: {error}\n{}", self.replica_log(at)))?;
         Ok(before)
     }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use proto::{Client, Identity, Patience, v1};
 use trust::{AccessToken, Tls};
 
-use super::{Cluster, SOON, read_env};
-use crate::process::{Place, Process};
+use super::{Cluster, WAIT_TIMEOUT, read_env};
+use crate::process::{ProcessContext, Process};
 
 impl Cluster {
     /// From now on machines are started with the CA and the join token that this `env` of a replica names.
@@ -25,14 +25,14 @@ impl Cluster {
     pub fn begin_rotation(&self, at: usize) -> Process {
         let dir = self.replica_dir(at);
         let args = ["cluster", "rotate", "--dir", dir.to_str().expect("a plain path")];
-        Process::start(&Place::default(), &args, &[], &self.log("rotate"))
+        Process::start(&ProcessContext::default(), &args, &[], &self.log("rotate"))
     }
 
     /// Waits until all replicas name one CA and one join token, other ones than before, and takes these.
     pub async fn take_rotated_keys(&mut self) -> Result<(), String> {
         let env = |at: usize| read_env(&self.replica_dir(at).join("env"));
         let keys = |at: usize| ["ARES_CA", "ARES_JOIN_TOKEN"].map(|name| env(at).remove(name).unwrap_or_default());
-        let are_new = self.try_until("all replicas name the same new keys", SOON, async |_| {
+        let are_new = self.try_until("all replicas name the same new keys", WAIT_TIMEOUT, async |_| {
             let first = keys(0);
             first[0] != self.ca && first[1] != self.join_token && (1..self.setup.replicas).all(|at| keys(at) == first)
         });
@@ -44,7 +44,7 @@ impl Cluster {
 
     /// A client that calls over TLS as this person, by a new token, and the token's name.
     pub async fn client_as(&self, user: &str, role: &str) -> Result<(Client, String), String> {
-        let secret = trust::draw_secret().map_err(|error| error.to_string())?;
+        let secret = trust::generate_secret().map_err(|error| error.to_string())?;
         let request_id = proto::request_id();
         let name = format!("{user}-{}", proto::hex::encode(&request_id));
         let create = v1::CreateTokenRequest {
@@ -57,8 +57,8 @@ impl Cluster {
         };
         let made = self.client().create_token(create).await.map_err(|error| format!("a token for {user}: {error}"))?;
         let token = AccessToken::new(made.ca.parse()?, secret);
-        let tls = Tls::of_client(token.ca).map_err(|error| error.to_string())?;
+        let tls = Tls::for_client(token.ca).map_err(|error| error.to_string())?;
         let client = Client::new(self.addresses.clone(), Identity::default().trusting(Some(tls)).holding(&token));
-        Ok((client.with_patience(Patience { call: SOON, attempt: SOON / 8 }), name))
+        Ok((client.with_patience(Patience { call: WAIT_TIMEOUT, attempt: WAIT_TIMEOUT / 8 }), name))
     }
 }

@@ -2,7 +2,7 @@
 
 use statemachine::federation::Federate;
 use statemachine::loans::Ledger;
-use statemachine::record::Abroad;
+use statemachine::record::FederationPolicy;
 use statemachine::{Command, JobId};
 
 use super::Story;
@@ -36,7 +36,7 @@ impl World {
     pub fn strike(&mut self) {
         if self.setup.story == Story::Herd {
             if self.now_ms == 10_000 {
-                (0..self.sites.len() - 1).for_each(|at| self.submit(at, Some(Abroad::default()), 9, 60_000));
+                (0..self.sites.len() - 1).for_each(|at| self.submit(at, Some(FederationPolicy::default()), 9, 60_000));
             }
             return;
         }
@@ -64,7 +64,7 @@ impl World {
         if submits && self.every(if is_early { 1 } else { 12 }) {
             let other = name_of((at + self.rng.range(1, 2) as usize) % 3);
             let clusters = self.rng.chance(400).then_some(other).into_iter().collect();
-            let abroad = Abroad { clusters, return_after_ms: self.rng.pick(&[0, 0, 30_000]), ..Abroad::default() };
+            let abroad = FederationPolicy { clusters, return_after_ms: self.rng.pick(&[0, 0, 30_000]), ..FederationPolicy::default() };
             let (tasks, lease_ms) = (self.rng.pick(&[1, 1, 1, 1, 1, 4, 5]), self.rng.pick(&[10_000, 30_000]));
             let abroad = self.rng.chance(900).then_some(abroad);
             self.submit(at, abroad, tasks, lease_ms);
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Whether the other cluster runs such a job of this one that could run at home, too.
-    fn runs_there(&self, at: usize, other: usize, is_such: fn(&Abroad) -> bool) -> bool {
+    fn runs_there(&self, at: usize, other: usize, is_such: fn(&FederationPolicy) -> bool) -> bool {
         let running = self.sites[at].state.loans_to(id_of(other)).filter(|(.., loan)| loan.live.is_some());
         running.filter_map(|(_, job, _)| job.spec.abroad()).any(|abroad| abroad.clusters.is_empty() && is_such(abroad))
     }

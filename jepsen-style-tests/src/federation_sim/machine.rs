@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1;
 use raft_node::leader::desired::desired;
-use raft_node::leader::keeper::Answer;
+use raft_node::leader::keeper::HeartbeatResponse;
 use statemachine::command::*;
 use statemachine::record::{Class, Exit, ExitCause, GpuHealth, History, KillStrength, PastPart, PciClass};
 use statemachine::{GpuUuid, JobId, NodeId, Outcome, Reply, Token};
@@ -127,11 +127,11 @@ impl World {
         let own_ms = site.leader.own_ms(now_ms);
         let keeper = &mut site.leader.keeper;
         let answer = site.machines[nth].known_as.map(|(node, epoch)| {
-            keeper.hear(&site.state, node, epoch, own_ms);
+            keeper.record_heartbeat(&site.state, node, epoch, own_ms);
             keeper.rights.review(&site.state, own_ms);
             (node, keeper.answer(&site.state, node, epoch))
         });
-        let Some((node, Answer::Extend(tokens))) = answer else { return self.register(at, nth) };
+        let Some((node, HeartbeatResponse::Extend(tokens))) = answer else { return self.register(at, nth) };
         let set = desired(&site.state, node, |token| keeper.withholds(&site.state, token, node)).unwrap_or_default();
         let machine = &mut site.machines[nth];
         let is_desired = |token: &Token| set.leases.iter().any(|lease| lease.token == token.0 && lease.stop.is_empty());

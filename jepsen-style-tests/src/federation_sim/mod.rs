@@ -41,7 +41,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    pub fn of(seed: u64) -> Self {
+    pub fn from_seed(seed: u64) -> Self {
         use Story::*;
         let story =
             Rng::new(seed, 1).pick(&[Cuts, Cuts, Restores, Restores, Restores, LateJoin, Death, WrongWord, Herd]);

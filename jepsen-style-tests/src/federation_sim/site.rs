@@ -1,6 +1,6 @@
 //! One cluster: its state, its leader and its machines.
 
-use raft_node::leader::keeper::Keeper;
+use raft_node::leader::keeper::LeaseTracker;
 use raft_node::leader::loans::Lender;
 use scheduling::Cache;
 use statemachine::record::LogPosition;
@@ -17,7 +17,7 @@ pub struct Leader {
     /// True time of its beginning, and cluster time then.
     pub began_ms: u64,
     clock_ms: u64,
-    pub keeper: Keeper,
+    pub keeper: LeaseTracker,
     pub lender: Lender,
     /// True time of each partner's last statement.
     pub settled_ms: Vec<Option<u64>>,
@@ -40,7 +40,7 @@ pub struct Site {
 
 impl Leader {
     fn new(term: u64, state: &State, began_ms: u64, clusters: usize) -> Self {
-        let (keeper, clock_ms) = (Keeper::new(state, 0), state.meta.clock_ms);
+        let (keeper, clock_ms) = (LeaseTracker::new(state, 0), state.meta.clock_ms);
         Self { term, began_ms, clock_ms, keeper, lender: Lender::default(), settled_ms: vec![None; clusters] }
     }
 

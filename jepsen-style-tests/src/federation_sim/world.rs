@@ -3,14 +3,14 @@
 use std::fmt;
 
 use raft_node::leader::duties;
-use raft_node::leader::loans::{Question, answers_behind_quorum_check};
-use scheduling::abroad::{self, Estimate, Prospect, Stock};
+use raft_node::leader::loans::{LoanChallenge, answers_behind_quorum_check};
+use scheduling::abroad::{self, Estimate, CandidatePartner, GpuSupply};
 use scheduling::plan::{Limits, plan};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::federation::Federate;
 use statemachine::loans::{Ledger, Lend, Statement};
-use statemachine::record::{Abroad, Array, Hosting, PairKey, Partner, Whereabouts};
-use statemachine::spec::{Body, JobSpec, Shape, Terms};
+use statemachine::record::{FederationPolicy, Array, Hosting, PairKey, Partner, PartnerEndpoints};
+use statemachine::spec::{Body, JobSpec, Shape, JobOptions};
 use statemachine::{Command, Outcome};
 
 use super::audit::Audit;
@@ -27,8 +27,8 @@ const SETTLED_MS: u64 = 15_000;
 
 #[derive(Clone, Debug)]
 pub enum Word {
-    Ledger(Ledger, Option<Question>),
-    Statement(Statement, Question),
+    Ledger(Ledger, Option<LoanChallenge>),
+    Statement(Statement, LoanChallenge),
 }
 
 #[derive(Clone, Debug)]
@@ -131,7 +131,7 @@ impl World {
 
     pub fn join(&mut self, one: usize, other: usize) {
         for (at, partner) in [(one, other), (other, one)] {
-            let place = Whereabouts { addresses: vec![name_of(partner)], ca: String::new() };
+            let place = PartnerEndpoints { addresses: vec![name_of(partner)], ca: String::new() };
             let record = Partner::new(id_of(partner), PairKey([0; 16]), Vec::new(), place);
             self.commit(at, Federate::Join { name: name_of(partner), partner: record }.into());
         }
@@ -142,9 +142,9 @@ impl World {
         self.commit(at, Federate::Host { name: name_of(home), hosting }.into());
     }
 
-    pub fn submit(&mut self, at: usize, abroad: Option<Abroad>, tasks: u32, lease_ttl_ms: u64) {
+    pub fn submit(&mut self, at: usize, abroad: Option<FederationPolicy>, tasks: u32, lease_ttl_ms: u64) {
         let array = (tasks > 1).then(|| Array { ranges: vec![(0, tasks - 1)], throttle: tasks % 3 });
-        let terms = Terms { abroad: abroad.map(Box::new), array, ..Terms::default() };
+        let terms = JobOptions { abroad: abroad.map(Box::new), array, ..JobOptions::default() };
         let shape = Shape {
             nodes: 1,
             ranks_per_node: 1,
@@ -214,7 +214,7 @@ impl World {
         }
         let Site { state, leader, cache, .. } = &mut self.sites[at];
         if !state.index.queue.is_empty() && state.leases.len() < state.nodes.len() {
-            let made = plan(state, cache, &Limits::of_leader(), &leader.keeper.unusable(state, own_ms));
+            let made = plan(state, cache, &Limits::for_leader(), &leader.keeper.unusable(state, own_ms));
             made.commands().into_iter().for_each(|plan| drop(self.commit(at, Command::Plan(plan))));
         }
         if tick.is_multiple_of(8) && !self.sites[at].state.index.leavers.is_empty() {
@@ -231,20 +231,20 @@ impl World {
         let prospect = |to: usize| {
             let state = &self.sites[to].state;
             let free = state.nodes.len().saturating_sub(state.leases.len()) as u64;
-            Prospect { name: name_of(to), gpus: vec![Stock { free, ..Stock::default() }], ..Prospect::default() }
+            CandidatePartner { name: name_of(to), gpus: vec![GpuSupply { free, ..GpuSupply::default() }], ..CandidatePartner::default() }
         };
-        let partners: Vec<Prospect> = (0..self.sites.len()).filter(is_settled).filter(takes).map(prospect).collect();
+        let partners: Vec<CandidatePartner> = (0..self.sites.len()).filter(is_settled).filter(takes).map(prospect).collect();
         let Site { state, leader, cache, .. } = &mut self.sites[at];
-        let has_room = partners.iter().any(|partner| partner.free_gpus(&[]) > 0) && abroad::needs_outlook(state);
-        let (state, unheard) = (leader.present(state, now_ms), leader.keeper.unheard(state, leader.own_ms(now_ms)));
+        let has_room = partners.iter().any(|partner| partner.free_gpus(&[]) > 0) && abroad::needs_forecast(state);
+        let (state, unheard) = (leader.present(state, now_ms), leader.keeper.silent_nodes(state, leader.own_ms(now_ms)));
         let outlook = has_room.then(|| abroad::outlook(&state, cache, &unheard));
-        for party in abroad::parties(&state, outlook.as_ref(), |_| false) {
-            let estimate = |partner: &Prospect| {
+        for party in abroad::spillover_groups(&state, outlook.as_ref(), |_| false) {
+            let estimate = |partner: &CandidatePartner| {
                 let free_gpus = partner.free_gpus(&[]);
                 Estimate { start_ms: (free_gpus > 0).then_some(0), free_gpus }
             };
             let answers: Vec<_> =
-                party.to_ask(&partners, self.rng.draw()).into_iter().map(|it| (it, estimate(it))).collect();
+                party.partners_to_query(&partners, self.rng.draw()).into_iter().map(|it| (it, estimate(it))).collect();
             let Some(choice) = party.choose(&partners, &answers) else { continue };
             let lend = |job: &_| Lend { job: *job, partner: choice.partner.clone(), within_ms: choice.within_ms };
             self.commit(at, Federate::Lend(party.jobs.iter().take(choice.jobs).map(lend).collect()).into());
@@ -291,7 +291,7 @@ impl World {
             Word::Statement(_, question)
                 if let Some((leader, ..)) = self.sites[to].deposed.as_mut().filter(|it| it.0.term == term) =>
             {
-                leader.lender.hear(id_of(from), question, leader.own_ms(now_ms));
+                leader.lender.record_challenge(id_of(from), question, leader.own_ms(now_ms));
             }
             _ if !self.sites[to].leads(now_ms) => {}
             Word::Ledger(ledger, answers) => {
@@ -301,14 +301,14 @@ impl World {
             }
             Word::Statement(statement, question) => {
                 let leader = &mut self.sites[to].leader;
-                leader.lender.hear(id_of(from), question, leader.own_ms(now_ms));
+                leader.lender.record_challenge(id_of(from), question, leader.own_ms(now_ms));
                 leader.settled_ms[from] = Some(now_ms);
                 self.learn(to, name_of(from), statement);
             }
         }
     }
 
-    fn answer(&mut self, at: usize, home: usize, ledger: &Ledger, answers: Option<Question>) -> Option<Word> {
+    fn answer(&mut self, at: usize, home: usize, ledger: &Ledger, answers: Option<LoanChallenge>) -> Option<Word> {
         let (name, now_ms) = (name_of(home), self.now_ms);
         let Site { state, leader, cache, .. } = &mut self.sites[at];
         let own_ms = leader.own_ms(now_ms);
@@ -316,7 +316,7 @@ impl World {
             abroad::admit(
                 &leader.present(state, now_ms),
                 cache,
-                &leader.keeper.unheard(state, own_ms),
+                &leader.keeper.silent_nodes(state, own_ms),
                 &name,
                 &mut intake,
             );
@@ -325,7 +325,7 @@ impl World {
         }
         let Site { state, leader, .. } = &mut self.sites[at];
         let statement = leader.present(state, now_ms).statement(&name, ledger)?;
-        let asks = Question { leader: (state.meta.federation.life, leader.term), at_ms: own_ms };
+        let asks = LoanChallenge { leader: (state.meta.federation.life, leader.term), at_ms: own_ms };
         if let Some(answer) = answers.filter(|answer| answer.leader == asks.leader) {
             leader.keeper.rights.grant(state, id_of(home), ledger, answer.at_ms, own_ms);
         }

@@ -17,14 +17,14 @@ use crate::seeds::{self, Limits, spread};
 use crate::shrink;
 
 /// Of so many seeds each thing that must happen sometimes is expected to have happened.
-const BIG: u64 = 200;
+const MIN_SEEDS_FOR_COVERAGE: u64 = 200;
 /// A seed shows something when at least so many faults took effect.
-const FAULTS: u64 = 3;
+const MIN_EFFECTIVE_FAULTS: u64 = 3;
 const TWICE_EVERY: u64 = 16;
 /// Runs that a failure is shrunk with: some seconds each.
-const SHRINK_RUNS: usize = 60;
+const MAX_SHRINK_RUNS: usize = 60;
 /// A seed that takes longer in real time has no end.
-const LIMIT: Duration = Duration::from_secs(300);
+const SEED_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Which seeds run, and how.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ pub struct Plan {
 
 /// What all seeds showed.
 #[derive(Debug, Default)]
-pub struct Sum {
+pub struct Summary {
     pub seeds: u64,
     pub thin: u64,
     pub hash: u64,
@@ -66,14 +66,14 @@ pub struct Sum {
     pub failures: Vec<Report>,
 }
 
-impl Sum {
+impl Summary {
     fn add(&mut self, report: Report, twice: bool) {
         self.seeds += 1;
         self.twice += u64::from(twice);
         self.hash = seeds::with_seed(self.hash, report.seed, report.hash);
         let faults: u64 = report.took.values().sum();
         self.each_took.push(faults);
-        self.thin += u64::from(faults < FAULTS || report.at_ms < SAFETY_MS);
+        self.thin += u64::from(faults < MIN_EFFECTIVE_FAULTS || report.at_ms < SAFETY_MS);
         self.simulated_ms += report.at_ms;
         self.cpu_ms += report.cpu_ms;
         self.acknowledged += report.acknowledged;
@@ -93,13 +93,13 @@ impl Sum {
 }
 
 /// Runs the plan; failures are told as they are found.
-pub fn run(plan: &Plan) -> Sum {
+pub fn run(plan: &Plan) -> Summary {
     let one = |nth: u64| {
         let seed = plan.first.wrapping_add(nth);
         let twice = nth.is_multiple_of(TWICE_EVERY) && plan.planted.is_none();
         Some((if twice { same_twice(plan, seed) } else { one(plan, seed) }, twice))
     };
-    let mut sum = Sum::default();
+    let mut sum = Summary::default();
     let limits = Limits { count: plan.count, wall: plan.wall, jobs: plan.jobs, keep_going: plan.keep_going };
     seeds::run(
         limits,
@@ -119,18 +119,18 @@ fn same_twice(plan: &Plan, seed: u64) -> Report {
     let (mut first, second) = (one(plan, seed), one(plan, seed));
     if first.hash != second.hash && first.broken.is_none() {
         let detail = format!("two processes gave the traces {:016x} and {:016x}", first.hash, second.hash);
-        first.broken = Some(super::checks::Broken { invariant: "determinism".to_owned(), detail });
+        first.broken = Some(super::checks::Violation { invariant: "determinism".to_owned(), detail });
     }
     first
 }
 
 /// One seed in a process of its own.
 fn one(plan: &Plan, seed: u64) -> Report {
-    apart(plan, &Corpus::of(seed, &plan.only))
+    run_in_subprocess(plan, &Corpus::from_seed(seed, &plan.only))
 }
 
 /// A schedule in a process of its own.
-pub fn apart(plan: &Plan, schedule: &Corpus) -> Report {
+pub fn run_in_subprocess(plan: &Plan, schedule: &Corpus) -> Report {
     let seed = schedule.seed;
     let failed = |what: String| Report::of_failure(seed, "harness", what);
     let started = std::env::current_exe().and_then(|this| {
@@ -162,13 +162,13 @@ fn answer(mut child: Child, seed: u64) -> Result<Report, String> {
         let read = std::io::Read::read_to_string(&mut output, &mut text);
         let _ = send.send(read.map(|_| text));
     });
-    let read = receive.recv_timeout(LIMIT);
+    let read = receive.recv_timeout(SEED_TIMEOUT);
     if read.is_err() {
         let _ = child.kill();
     }
     let ended = child.wait().map_err(|error| error.to_string())?;
     let Ok(text) = read else {
-        return Ok(Report::of_failure(seed, "ends", format!("the run did not end within {} s", LIMIT.as_secs())));
+        return Ok(Report::of_failure(seed, "ends", format!("the run did not end within {} s", SEED_TIMEOUT.as_secs())));
     };
     let text = text.map_err(|error| error.to_string())?;
     let (trace, last) = text.trim_end().rsplit_once('\n').unwrap_or(("", text.trim_end()));
@@ -190,9 +190,9 @@ fn tell(plan: &Plan, report: &Report) {
     }
     println!("  again: jepsen-style-tests/run sim --tier raft --seed {seed}{only} --trace");
     let Some(dir) = &plan.corpus else { return };
-    let found = Corpus { invariant: broken.invariant.clone(), ..Corpus::of(seed, &plan.only) };
+    let found = Corpus { invariant: broken.invariant.clone(), ..Corpus::from_seed(seed, &plan.only) };
     let quiet = Plan { quiet: true, trace: false, ..plan.clone() };
-    let small = found.shrink(SHRINK_RUNS, |schedule| apart(&quiet, schedule).broken.map(|broken| broken.invariant));
+    let small = found.shrink(MAX_SHRINK_RUNS, |schedule| run_in_subprocess(&quiet, schedule).broken.map(|broken| broken.invariant));
     match shrink::keep(&small, &small.invariant, dir) {
         Ok(path) => {
             println!("  shrunk from {} faults to {}: {}", found.faults.len(), small.faults.len(), path.display())
@@ -202,7 +202,7 @@ fn tell(plan: &Plan, report: &Report) {
 }
 
 /// The verdict of a run, for people; the last line is the hash. Whether everything held.
-pub fn conclude(plan: &Plan, sum: &Sum) -> (String, bool) {
+pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
     let mut text = String::new();
     let rate = sum.simulated_ms as f64 / sum.cpu_ms.max(1) as f64;
     let _ = writeln!(
@@ -227,12 +227,12 @@ pub fn conclude(plan: &Plan, sum: &Sum) -> (String, bool) {
     if sum.thin > 0 {
         let _ = writeln!(
             text,
-            "{} seeds had fewer than {FAULTS} faults that took effect, or ended before {} s",
+            "{} seeds had fewer than {MIN_EFFECTIVE_FAULTS} faults that took effect, or ended before {} s",
             sum.thin,
             SAFETY_MS / 1_000
         );
     }
-    let required = (sum.seeds >= BIG && plan.only.is_empty()).then_some(REQUIRED);
+    let required = (sum.seeds >= MIN_SEEDS_FOR_COVERAGE && plan.only.is_empty()).then_some(REQUIRED);
     let failed: Vec<u64> = sum.failures.iter().map(|report| report.seed).collect();
     let valid = seeds::conclude(&mut text, &sum.sometimes, required, &failed, (sum.seeds, sum.hash));
     (text, valid)

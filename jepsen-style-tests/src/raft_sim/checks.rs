@@ -10,15 +10,15 @@ use serde::{Deserialize, Serialize};
 
 /// A promise that did not hold.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Broken {
+pub struct Violation {
     /// The invariant's name.
     pub invariant: String,
     pub detail: String,
 }
 
-/// [`Broken`] if the condition holds.
-pub fn broken_if(broken: bool, invariant: &str, detail: impl FnOnce() -> String) -> Result<(), Broken> {
-    if broken { Err(Broken { invariant: invariant.to_owned(), detail: detail() }) } else { Ok(()) }
+/// [`Violation`] if the condition holds.
+pub fn broken_if(broken: bool, invariant: &str, detail: impl FnOnce() -> String) -> Result<(), Violation> {
+    if broken { Err(Violation { invariant: invariant.to_owned(), detail: detail() }) } else { Ok(()) }
 }
 
 /// What is known of the group from all ticks so far.
@@ -33,7 +33,7 @@ pub struct Checks {
     highest: u64,
     /// The digest at each index, by the first replica that was looked at there.
     digests: BTreeMap<u64, u128>,
-    seen: BTreeMap<u64, Seen>,
+    seen: BTreeMap<u64, CheckedProgress>,
     /// The vote that each replica had on disk at last, also while it is down.
     votes: BTreeMap<u64, Vote>,
     /// What happened, by name.
@@ -42,7 +42,7 @@ pub struct Checks {
 
 /// How far a running replica was looked at.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
-struct Seen {
+struct CheckedProgress {
     applied: u64,
     last: Option<EntryId>,
     purged: Option<u64>,
@@ -76,12 +76,12 @@ impl Checks {
     }
 
     /// All that can be said of one running replica; `None` if nothing changed since the last look.
-    pub fn look(&mut self, id: u64, replica: &Replica) -> Result<Option<Step>, Broken> {
+    pub fn check(&mut self, id: u64, replica: &Replica) -> Result<Option<Step>, Violation> {
         self.leader(id, replica);
         self.vote_is_kept(id, replica)?;
         let before = self.seen.get(&id).copied().unwrap_or_default();
         let log = replica.log_state();
-        let now = Seen {
+        let now = CheckedProgress {
             applied: replica.applied().borrow().index,
             last: log.last,
             purged: log.purged.map(|purged| purged.index),
@@ -108,7 +108,7 @@ impl Checks {
     }
 
     /// The vote on disk never goes back, whatever happened to the replica.
-    fn vote_is_kept(&mut self, id: u64, replica: &Replica) -> Result<(), Broken> {
+    fn vote_is_kept(&mut self, id: u64, replica: &Replica) -> Result<(), Violation> {
         let Some(vote) = replica.vote() else {
             let known = self.votes.get(&id);
             return broken_if(known.is_some(), "vote_kept", || format!("r{id} has no vote, it had {known:?}"));
@@ -121,7 +121,7 @@ impl Checks {
     }
 
     /// One id is one entry, in every log, committed or not.
-    fn logs_match(&mut self, id: u64, replica: &Replica, before: Seen, now: Seen) -> Result<(), Broken> {
+    fn logs_match(&mut self, id: u64, replica: &Replica, before: CheckedProgress, now: CheckedProgress) -> Result<(), Violation> {
         let Some(last) = now.last else { return Ok(()) };
         let grown = before.last.is_none_or(|before| before.index <= last.index && self.holds(replica, before));
         if !grown {
@@ -144,7 +144,7 @@ impl Checks {
     }
 
     /// What was applied anywhere is the same entry in every log, for ever.
-    fn committed_stays(&mut self, id: u64, replica: &Replica, before: Seen, now: Seen) -> Result<(), Broken> {
+    fn committed_stays(&mut self, id: u64, replica: &Replica, before: CheckedProgress, now: CheckedProgress) -> Result<(), Violation> {
         for index in before.applied + 1..=now.applied {
             // What came with a snapshot, or was purged, is judged by the digest.
             let Some(written) = replica.written(index) else { continue };
@@ -155,7 +155,7 @@ impl Checks {
         Ok(())
     }
 
-    fn replicas_equal(&mut self, id: u64, replica: &Replica) -> Result<(), Broken> {
+    fn replicas_equal(&mut self, id: u64, replica: &Replica) -> Result<(), Violation> {
         let mut state = replica.state();
         let (index, digest) = (state.meta.applied.index, state.digest());
         let first = *self.digests.entry(index).or_insert(digest);

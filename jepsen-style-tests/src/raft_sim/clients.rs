@@ -18,14 +18,14 @@ use super::stand_in;
 use crate::sim::random::Rng;
 
 /// A client hears nothing of a request for so long, then repeats it elsewhere.
-const PATIENCE: Duration = Duration::from_millis(800);
-const OPERATOR_RETRY: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(800);
+const OPERATOR_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A session outlives every run.
 const TTL_MS: u64 = 3_600_000;
 
 /// What the operator is asked to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum OperatorRequest {
     /// Until it is a voter.
     Add(u64),
     /// Until it is no member.
@@ -40,9 +40,9 @@ pub enum Order {
 pub struct Users {
     pub running: Running,
     pub ledger: Rc<RefCell<Ledger>>,
-    pub orders: Rc<RefCell<VecDeque<Order>>>,
+    pub orders: Rc<RefCell<VecDeque<OperatorRequest>>>,
     /// Orders that were carried out.
-    pub done: Rc<RefCell<Vec<Order>>>,
+    pub done: Rc<RefCell<Vec<OperatorRequest>>>,
     /// No new request is made.
     pub rest: Rc<Cell<bool>>,
 }
@@ -95,7 +95,7 @@ impl Users {
             };
             let body = Command::OpenSession { owner: format!("owner-{request}"), ttl_ms: TTL_MS };
             let cmd = Cmd { request: Some(id), actor: "client".to_owned(), body };
-            match timeout(PATIENCE, proposer.propose(cmd)).await {
+            match timeout(REQUEST_TIMEOUT, proposer.propose(cmd)).await {
                 // The leader's wall clock has leapt back behind the id's time: not for ever.
                 Ok(Ok((Outcome::Rejected(why), _))) if why.code == Code::RequestFromFuture => {
                     self.ledger.borrow_mut().hit("a request was refused as one from the future");
@@ -154,7 +154,7 @@ impl Users {
             Ok(_) => {
                 // The state that the answer is taken from, as the API does it.
                 if let Some(replica) = self.running.borrow().get(&at) {
-                    replica.look(|state| self.ledger.borrow_mut().read(before, at, state));
+                    replica.with_state(|state| self.ledger.borrow_mut().read(before, at, state));
                 }
             }
             Err(_) if leads => self.ledger.borrow_mut().hit("a leader without a quorum refused a read"),
@@ -169,7 +169,7 @@ impl Users {
 
     async fn operator(self) {
         loop {
-            sleep(OPERATOR_RETRY).await;
+            sleep(OPERATOR_RETRY_DELAY).await;
             // It stays the first until it is done.
             let order = self.orders.borrow().front().copied();
             if let Some(order) = order
@@ -183,31 +183,31 @@ impl Users {
 
     /// Tries once, at the leader; whether it is done. The handle is kept as long as the call lasts: if the replica ends meanwhile,
     /// the call ends with it.
-    async fn carry_out(&self, order: Order) -> bool {
+    async fn carry_out(&self, order: OperatorRequest) -> bool {
         let leader = self.running.borrow().values().find(|replica| replica.is_leader()).cloned();
         let Some(leader) = leader else { return false };
         let members = leader.members();
         let voter = |id| members.iter().any(|member| member.id == id && member.voter);
         match order {
-            Order::Add(id) if voter(id) => true,
-            Order::Remove(id) if !members.iter().any(|member| member.id == id) => true,
-            Order::Add(id) => {
+            OperatorRequest::Add(id) if voter(id) => true,
+            OperatorRequest::Remove(id) if !members.iter().any(|member| member.id == id) => true,
+            OperatorRequest::Add(id) => {
                 let _ = leader.add_learner(id, peer(id)).await;
                 false
             }
-            Order::Remove(id) => {
+            OperatorRequest::Remove(id) => {
                 let _ = leader.remove(id).await;
                 false
             }
             // Tried once: there may be no leader.
-            Order::Transfer => {
+            OperatorRequest::Transfer => {
                 let moved = leader.transfer(None).await.is_ok();
                 if moved {
                     self.ledger.borrow_mut().hit("leadership was handed over");
                 }
                 true
             }
-            Order::Snapshot => {
+            OperatorRequest::Snapshot => {
                 drop(leader);
                 let all: Vec<u64> = self.running.borrow().keys().copied().collect();
                 for id in all {
@@ -227,7 +227,7 @@ impl Users {
 /// A UUIDv7 of its own for each request, the same whenever it is repeated.
 fn request_id(request: u64) -> RequestId {
     let mut id = [0; 16];
-    id[..8].copy_from_slice(&((stand_in::WALL.as_millis() as u64) << 16 | 0x7000).to_be_bytes());
+    id[..8].copy_from_slice(&((stand_in::WALL_CLOCK_OFFSET.as_millis() as u64) << 16 | 0x7000).to_be_bytes());
     id[8..].copy_from_slice(&request.to_be_bytes());
     id[8] |= 0x80;
     RequestId(id)

@@ -8,10 +8,10 @@ use std::time::Duration;
 use raft_node::log::EntryId;
 
 use super::Report;
-use super::checks::{Broken, Checks, broken_if};
-use super::clients::{Order, Users};
+use super::checks::{Violation, Checks, broken_if};
+use super::clients::{OperatorRequest, Users};
 use super::fault::{Fault, Kind};
-use super::group::{self, BOOT, Group, Loss, Sizes};
+use super::group::{self, BOOT_DELAY, Group, Loss, Sizes};
 use super::ledger::Ledger;
 use super::stand_in;
 use crate::sim::random::Rng;
@@ -22,17 +22,17 @@ mod faults;
 /// How long the faults strike, in ms.
 pub const SAFETY_MS: u64 = 20_000;
 /// The group must have formed by then, by itself.
-const FORMED: Duration = Duration::from_secs(20);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(20);
 /// After the last fault: a leader that acknowledges, and all replicas equal.
-const SERVES: Duration = Duration::from_secs(15);
-const EQUAL: Duration = Duration::from_secs(45);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(15);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
 /// A replica taken out runs on for so long.
-const OUTLIVES: Duration = Duration::from_secs(3);
+const REMOVED_SHUTDOWN_DELAY: Duration = Duration::from_secs(3);
 
 /// What is to be done later.
-enum Later {
+enum DeferredAction {
     /// A fault of the links begins, for so long.
-    Break(group::Broken, Duration),
+    Break(group::LinkFault, Duration),
     /// A fault of the links ends.
     Mend(u64),
     Restart(u64, Loss),
@@ -50,15 +50,15 @@ enum Later {
     OldDisk(u64),
 }
 
-pub struct Drive {
+pub struct Driver {
     seed: u64,
     group: Group,
     users: Users,
     checks: Checks,
     trace: Trace,
     rng: Rng,
-    later: Vec<(Duration, Later)>,
-    links: BTreeMap<u64, group::Broken>,
+    later: Vec<(Duration, DeferredAction)>,
+    links: BTreeMap<u64, group::LinkFault>,
     next_link: u64,
     /// Machines that may be started again.
     serving: BTreeSet<u64>,
@@ -76,9 +76,9 @@ pub struct Drive {
     last_check: Duration,
 }
 
-impl Drive {
+impl Driver {
     pub fn new(seed: u64, root: &Path, loud: bool) -> Result<Self, String> {
-        let sizes = Sizes::of(seed);
+        let sizes = Sizes::from_seed(seed);
         let replicas = sizes.replicas;
         let mut group = Group::new(seed, root, sizes);
         let mut serving = BTreeSet::new();
@@ -87,7 +87,7 @@ impl Drive {
             serving.insert(id);
         }
         let users = Users::new(group.running.clone());
-        users.orders.borrow_mut().extend((2..=replicas).map(Order::Add));
+        users.orders.borrow_mut().extend((2..=replicas).map(OperatorRequest::Add));
         group.client("users", users.clone().run(seed));
         Ok(Self {
             seed,
@@ -137,8 +137,8 @@ impl Drive {
         }
     }
 
-    fn phases(&mut self, faults: &[Fault]) -> Result<(), Broken> {
-        self.until(FORMED, "the group forms", |drive| drive.orders_done + 1 >= drive.serving.len())?;
+    fn phases(&mut self, faults: &[Fault]) -> Result<(), Violation> {
+        self.until(FORMATION_TIMEOUT, "the group forms", |drive| drive.orders_done + 1 >= drive.serving.len())?;
         let began = self.now();
         for fault in faults.iter().copied() {
             let at = began + Duration::from_millis(fault.at_ms);
@@ -162,7 +162,7 @@ impl Drive {
         self.now().as_micros() as u64
     }
 
-    fn until(&mut self, within: Duration, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), Broken> {
+    fn until(&mut self, within: Duration, what: &str, holds: impl Fn(&Self) -> bool) -> Result<(), Violation> {
         let deadline = self.now() + within;
         while !holds(self) {
             broken_if(self.now() > deadline, "liveness", || {
@@ -196,24 +196,24 @@ impl Drive {
 
     // ------------------------------------------------------------------------------------------------------- one tick
 
-    fn tick(&mut self) -> Result<(), Broken> {
+    fn tick(&mut self) -> Result<(), Violation> {
         self.do_what_is_due()?;
         let stepped = self.group.step();
-        stepped.map_err(|detail| Broken { invariant: "no_panic".to_owned(), detail })?;
+        stepped.map_err(|detail| Violation { invariant: "no_panic".to_owned(), detail })?;
         self.look()?;
         self.follow_orders();
         self.start_after_failed_syncs()
     }
 
-    fn look(&mut self) -> Result<(), Broken> {
+    fn look(&mut self) -> Result<(), Violation> {
         if let Some((id, why)) = self.group.refused() {
             let detail = format!("r{id} does not start again: {why}");
-            return Err(Broken { invariant: "nothing_lost".to_owned(), detail });
+            return Err(Violation { invariant: "nothing_lost".to_owned(), detail });
         }
         let running = self.group.running.clone();
         let now = self.us();
         for (id, replica) in running.borrow().iter() {
-            if let Some(step) = self.checks.look(*id, replica)? {
+            if let Some(step) = self.checks.check(*id, replica)? {
                 let EntryId { index, term, node } = step.last;
                 self.trace.event(now, "applied", *id, step.applied);
                 self.trace.event(now, "last", term << 8 | node, index);
@@ -235,17 +235,17 @@ impl Drive {
         }
     }
 
-    fn state_is_sound(&self, id: u64, replica: &raft_node::replica::Replica) -> Result<(), Broken> {
+    fn state_is_sound(&self, id: u64, replica: &raft_node::replica::Replica) -> Result<(), Violation> {
         let state = replica.state();
         Ledger::once(id, &state)?;
-        state.check().map_err(|violation| Broken {
+        state.check().map_err(|violation| Violation {
             invariant: "state_sound".to_owned(),
             detail: format!("r{id}: {violation:?}"),
         })
     }
 
     /// A replica that begins to lead has everything that was acknowledged before.
-    fn look_at_leaderships(&mut self) -> Result<(), Broken> {
+    fn look_at_leaderships(&mut self) -> Result<(), Violation> {
         let running = self.group.running.clone();
         let mut leaders = 0;
         for (id, replica) in running.borrow().iter() {
@@ -266,7 +266,7 @@ impl Drive {
                     self.checks.hit("a leader whose large messages got lost lost its place");
                     self.narrowed = None;
                 }
-                replica.look(|state| self.users.ledger.borrow().whole(*id, state))?;
+                replica.with_state(|state| self.users.ledger.borrow().whole(*id, state))?;
             }
         }
         if leaders > 1 {
@@ -276,35 +276,35 @@ impl Drive {
     }
 
     fn follow_orders(&mut self) {
-        let done: Vec<Order> = self.users.done.borrow()[self.orders_done..].to_vec();
+        let done: Vec<OperatorRequest> = self.users.done.borrow()[self.orders_done..].to_vec();
         for order in done {
             self.orders_done += 1;
             let (word, id) = match order {
-                Order::Add(id) => ("added", id),
-                Order::Remove(id) => ("removed", id),
-                Order::Transfer => ("moved", 0),
-                Order::Snapshot => ("snapshots", 0),
+                OperatorRequest::Add(id) => ("added", id),
+                OperatorRequest::Remove(id) => ("removed", id),
+                OperatorRequest::Transfer => ("moved", 0),
+                OperatorRequest::Snapshot => ("snapshots", 0),
             };
             self.trace.event(self.us(), word, id, 0);
             match order {
-                Order::Add(id) if id > self.initial() => self.took(Kind::Add),
-                Order::Remove(id) => {
+                OperatorRequest::Add(id) if id > self.initial() => self.took(Kind::Add),
+                OperatorRequest::Remove(id) => {
                     self.took(Kind::Remove);
                     self.serving.remove(&id);
-                    self.at(OUTLIVES, Later::Retire(id));
+                    self.at(REMOVED_SHUTDOWN_DELAY, DeferredAction::Retire(id));
                 }
-                Order::Transfer => self.took(Kind::Transfer),
-                Order::Snapshot => self.took(Kind::Snapshot),
-                Order::Add(_) => {}
+                OperatorRequest::Transfer => self.took(Kind::Transfer),
+                OperatorRequest::Snapshot => self.took(Kind::Snapshot),
+                OperatorRequest::Add(_) => {}
             }
         }
     }
 
     fn initial(&self) -> u64 {
-        Sizes::of(self.seed).replicas
+        Sizes::from_seed(self.seed).replicas
     }
 
-    fn start_after_failed_syncs(&mut self) -> Result<(), Broken> {
+    fn start_after_failed_syncs(&mut self) -> Result<(), Violation> {
         for id in self.group.failed_disks() {
             self.took(Kind::FailedSync);
             if self.rng.chance(300) {
@@ -313,18 +313,18 @@ impl Drive {
             }
             // The next process reads what the disk may not have; the power goes when others may have relied on it.
             self.kill(id)?;
-            self.at(BOOT, Later::Restart(id, Loss::default()));
+            self.at(BOOT_DELAY, DeferredAction::Restart(id, Loss::default()));
             let soon = Duration::from_millis(self.rng.range(50, 3_000));
-            self.at(BOOT + soon, Later::Cut(id));
+            self.at(BOOT_DELAY + soon, DeferredAction::Cut(id));
         }
         Ok(())
     }
 
-    fn at(&mut self, after: Duration, what: Later) {
+    fn at(&mut self, after: Duration, what: DeferredAction) {
         self.later.push((self.now() + after, what));
     }
 
-    fn do_what_is_due(&mut self) -> Result<(), Broken> {
+    fn do_what_is_due(&mut self) -> Result<(), Violation> {
         let now = self.now();
         while let Some(next) = self.later.iter().position(|(at, _)| *at <= now) {
             let (_, what) = self.later.remove(next);
@@ -333,17 +333,17 @@ impl Drive {
         Ok(())
     }
 
-    fn finish(&mut self, what: Later) -> Result<(), Broken> {
+    fn finish(&mut self, what: DeferredAction) -> Result<(), Violation> {
         match what {
-            Later::Break(broken, time) => self.break_for(broken, time),
-            Later::Mend(link) => {
+            DeferredAction::Break(broken, time) => self.break_for(broken, time),
+            DeferredAction::Mend(link) => {
                 self.links.remove(&link);
                 self.set_links();
                 if self.links.is_empty() {
                     self.parted = None;
                 }
             }
-            Later::Restart(id, loss) => {
+            DeferredAction::Restart(id, loss) => {
                 if self.retired.contains(&id) || self.group.is_up(id) {
                     return Ok(());
                 }
@@ -351,23 +351,23 @@ impl Drive {
                 self.trace.event(self.us(), "restart", id, u64::from(loss.image) * 2 + u64::from(loss.snapshots));
                 self.group.restart(id);
             }
-            Later::Sync(id) => self.group.sync_every(id, None),
-            Later::Space(id) => self.group.fill_disk(id, false),
-            Later::Unstuck(id) => self.group.hang_disk(id, false),
-            Later::Clock => stand_in::set_leap_ms(0),
-            Later::Wide => {
+            DeferredAction::Sync(id) => self.group.sync_every(id, None),
+            DeferredAction::Space(id) => self.group.fill_disk(id, false),
+            DeferredAction::Unstuck(id) => self.group.hang_disk(id, false),
+            DeferredAction::Clock => stand_in::set_leap_ms(0),
+            DeferredAction::Wide => {
                 self.group.narrow(&[]);
                 self.narrowed = None;
             }
-            Later::Retire(id) => {
+            DeferredAction::Retire(id) => {
                 self.retired.insert(id);
                 if self.group.is_up(id) {
                     self.kill(id)?;
                 }
             }
-            Later::Cut(id) if self.group.is_up(id) => self.cut(id, Loss::default(), 400)?,
-            Later::Cut(_) => {}
-            Later::OldDisk(id) => {
+            DeferredAction::Cut(id) if self.group.is_up(id) => self.cut(id, Loss::default(), 400)?,
+            DeferredAction::Cut(_) => {}
+            DeferredAction::OldDisk(id) => {
                 // The others have all that it had: one that lost something itself must have got it back.
                 if !self.all_run() || self.retired.contains(&id) {
                     return Ok(());
@@ -377,7 +377,7 @@ impl Drive {
                 self.checks.went_back(id);
                 self.checks.hit("a disk went back in time");
                 self.took(Kind::OldDisk);
-                self.at(BOOT, Later::Restart(id, Loss::default()));
+                self.at(BOOT_DELAY, DeferredAction::Restart(id, Loss::default()));
             }
         }
         Ok(())
@@ -386,11 +386,11 @@ impl Drive {
     // ------------------------------------------------------------------------------------------------------- liveness
 
     /// Ends all faults; in half of the seeds one replica stays down.
-    fn lift(&mut self) -> Result<(), Broken> {
+    fn lift(&mut self) -> Result<(), Violation> {
         self.trace.event(self.us(), "lift", 0, 0);
         // In the order of their times, retirements as well: what was taken out may be gone.
         let mut later = std::mem::take(&mut self.later);
-        later.retain(|(_, what)| !matches!(what, Later::Break(..) | Later::Cut(_) | Later::OldDisk(_)));
+        later.retain(|(_, what)| !matches!(what, DeferredAction::Break(..) | DeferredAction::Cut(_) | DeferredAction::OldDisk(_)));
         later.sort_by_key(|(at, _)| *at);
         for (_, what) in later {
             self.finish(what)?;
@@ -400,7 +400,7 @@ impl Drive {
         let serving: Vec<u64> = self.serving.iter().copied().collect();
         let spare = self.rng.pick(&serving);
         // No replica is added or removed while one is down: a new one must be up, and a quorum must remain without another one.
-        let needed = |order: &Order| matches!(order, Order::Remove(_)) || *order == Order::Add(spare);
+        let needed = |order: &OperatorRequest| matches!(order, OperatorRequest::Remove(_)) || *order == OperatorRequest::Add(spare);
         let needed = self.users.orders.borrow().iter().any(needed);
         let needed = needed || self.is_one_behind_itself();
         if self.rng.chance(500) && serving.len() >= 3 && !needed && self.group.is_up(spare) {
@@ -410,20 +410,20 @@ impl Drive {
         Ok(())
     }
 
-    fn come_to_rest(&mut self) -> Result<(), Broken> {
+    fn come_to_rest(&mut self) -> Result<(), Violation> {
         let before = self.users.ledger.borrow().acknowledged();
-        self.until(SERVES, "a replica leads and acknowledges", |drive| {
+        self.until(RECOVERY_TIMEOUT, "a replica leads and acknowledges", |drive| {
             drive.leader().is_some() && drive.users.ledger.borrow().acknowledged() > before + 2
         })?;
-        self.until(EQUAL, "what was ordered is done", |drive| {
+        self.until(CONVERGENCE_TIMEOUT, "what was ordered is done", |drive| {
             drive.users.orders.borrow().is_empty() && drive.orders_done == drive.users.done.borrow().len()
         })?;
         self.users.rest.set(true);
         let serving = self.serving.clone();
-        self.until(EQUAL, "all replicas have applied the same", |drive| drive.are_level(&serving))?;
+        self.until(CONVERGENCE_TIMEOUT, "all replicas have applied the same", |drive| drive.are_level(&serving))?;
         let running = self.group.running.clone();
         for (id, replica) in running.borrow().iter().filter(|(id, _)| serving.contains(id)) {
-            replica.look(|state| self.users.ledger.borrow().whole(*id, state))?;
+            replica.with_state(|state| self.users.ledger.borrow().whole(*id, state))?;
             self.state_is_sound(*id, replica)?;
             self.trace.event(self.us(), "end", *id, replica.applied().borrow().index);
         }
@@ -440,6 +440,6 @@ impl Drive {
 }
 
 /// The simulator's own failure: no evidence of anything.
-fn harness(error: &dyn std::fmt::Display) -> Broken {
-    Broken { invariant: "harness".to_owned(), detail: error.to_string() }
+fn harness(error: &dyn std::fmt::Display) -> Violation {
+    Violation { invariant: "harness".to_owned(), detail: error.to_string() }
 }

@@ -15,12 +15,12 @@ use raft_node::simulated::{self, PORT, disk};
 use super::stand_in;
 use crate::sim::random::Rng;
 
-pub const TICK: Duration = Duration::from_millis(2);
+pub const TICK_INTERVAL: Duration = Duration::from_millis(2);
 const CLUSTER: [u8; 16] = [7; 16];
 /// Messages of healthy links take up to so long.
-const LATENCY: Duration = Duration::from_millis(4);
+const MAX_LATENCY: Duration = Duration::from_millis(4);
 /// A restarted machine is up no sooner: what still held on to its replica is gone by then.
-pub const BOOT: Duration = Duration::from_millis(20);
+pub const BOOT_DELAY: Duration = Duration::from_millis(20);
 const NO_SUCH_HOST: &str = "a host of this group";
 
 /// The running replicas, by id. No handle is kept over an await: a replica ends with its host.
@@ -65,7 +65,7 @@ pub struct Loss {
 
 /// Links that are not what they should be.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Broken {
+pub enum LinkFault {
     /// Nothing passes from any of the first to any of the second.
     OneWay(Vec<u64>, Vec<u64>),
     Both(Vec<u64>, Vec<u64>),
@@ -96,10 +96,10 @@ impl Group {
     /// `root`: an empty directory for all disks.
     pub fn new(seed: u64, root: &Path, sizes: Sizes) -> Self {
         let sim = turmoil::Builder::new()
-            .tick_duration(TICK)
+            .tick_duration(TICK_INTERVAL)
             .simulation_duration(Duration::from_secs(100_000))
             .min_message_latency(Duration::from_millis(1))
-            .max_message_latency(LATENCY)
+            .max_message_latency(MAX_LATENCY)
             .repair_rate(0.1)
             .tcp_capacity(65_536)
             .rng_seed(seed)
@@ -285,14 +285,14 @@ impl Group {
     }
 
     /// All links as they should be, but for these.
-    pub fn set_links(&mut self, broken: &[Broken]) {
+    pub fn set_links(&mut self, broken: &[LinkFault]) {
         let ids = self.ids();
         for a in &ids {
             for b in ids.iter().filter(|b| *b > a) {
                 let (a, b) = (host(*a), host(*b));
                 self.sim.release(a.as_str(), b.as_str());
                 self.sim.repair(a.as_str(), b.as_str());
-                self.sim.set_link_max_message_latency(a.as_str(), b.as_str(), LATENCY);
+                self.sim.set_link_max_message_latency(a.as_str(), b.as_str(), MAX_LATENCY);
                 self.sim.set_link_fail_rate(a.as_str(), b.as_str(), 0.0);
             }
         }
@@ -301,14 +301,14 @@ impl Group {
         }
     }
 
-    fn break_links(&mut self, ids: &[u64], broken: &Broken) {
+    fn break_links(&mut self, ids: &[u64], broken: &LinkFault) {
         let sim = &mut self.sim;
         match broken {
-            Broken::OneWay(from, to) => pairs(from, to, |a, b| sim.partition_oneway(a, b)),
-            Broken::Both(some, others) => pairs(some, others, |a, b| sim.partition(a, b)),
-            Broken::Held(some, others) => pairs(some, others, |a, b| sim.hold(a, b)),
-            Broken::Slow(most) => pairs(ids, ids, |a, b| sim.set_link_max_message_latency(a, b, *most)),
-            Broken::Lossy(rate) => pairs(ids, ids, |a, b| sim.set_link_fail_rate(a, b, *rate)),
+            LinkFault::OneWay(from, to) => pairs(from, to, |a, b| sim.partition_oneway(a, b)),
+            LinkFault::Both(some, others) => pairs(some, others, |a, b| sim.partition(a, b)),
+            LinkFault::Held(some, others) => pairs(some, others, |a, b| sim.hold(a, b)),
+            LinkFault::Slow(most) => pairs(ids, ids, |a, b| sim.set_link_max_message_latency(a, b, *most)),
+            LinkFault::Lossy(rate) => pairs(ids, ids, |a, b| sim.set_link_fail_rate(a, b, *rate)),
         }
     }
 }
@@ -341,7 +341,7 @@ pub fn but(ids: &[u64], some: &[u64]) -> Vec<u64> {
 }
 
 impl Sizes {
-    pub fn of(seed: u64) -> Self {
+    pub fn from_seed(seed: u64) -> Self {
         let mut rng = Rng::new(seed, 1);
         Self {
             replicas: if rng.chance(700) { 3 } else { 5 },

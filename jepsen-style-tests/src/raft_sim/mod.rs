@@ -20,9 +20,9 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use checks::Broken;
+use checks::Violation;
 use corpus::Corpus;
-use drive::Drive;
+use drive::Driver;
 
 /// Deep enough for state machine, openraft and gRPC in one thread of an unoptimised build.
 const STACK: usize = 64 << 20;
@@ -32,7 +32,7 @@ const STACK: usize = 64 << 20;
 pub struct Report {
     pub seed: u64,
     pub hash: u64,
-    pub broken: Option<Broken>,
+    pub broken: Option<Violation>,
     /// Simulated time at the end.
     pub at_ms: u64,
     /// Faults that took effect, by kind.
@@ -56,7 +56,7 @@ impl Report {
         Self {
             seed,
             hash: 0,
-            broken: Some(Broken { invariant: invariant.to_owned(), detail }),
+            broken: Some(Violation { invariant: invariant.to_owned(), detail }),
             at_ms: 0,
             took: BTreeMap::new(),
             sometimes: BTreeMap::new(),
@@ -76,7 +76,7 @@ pub fn run(Corpus { seed, faults, .. }: Corpus, root: &Path, loud: bool) -> Repo
     let root = root.to_owned();
     let simulate = move || {
         stand_in::begin(seed);
-        let drive = Drive::new(seed, &root, loud);
+        let drive = Driver::new(seed, &root, loud);
         drive.map_or_else(|error| Report::of_failure(seed, "harness", error), |drive| drive.run(&faults))
     };
     let thread = std::thread::Builder::new().name(format!("seed {seed}")).stack_size(STACK).spawn(simulate);

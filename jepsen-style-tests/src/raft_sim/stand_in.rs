@@ -7,8 +7,8 @@ use std::ffi::{c_int, c_uint, c_void};
 use std::time::Duration;
 
 /// Where simulated time begins: long after a boot, in Unix time in November 2023.
-const MONOTONIC: Duration = Duration::from_secs(100_000);
-pub const WALL: Duration = Duration::from_secs(1_700_000_000);
+const MONOTONIC_OFFSET: Duration = Duration::from_secs(100_000);
+pub const WALL_CLOCK_OFFSET: Duration = Duration::from_secs(1_700_000_000);
 
 thread_local! {
     /// The state of the numbers; `None` on a thread that simulates nothing.
@@ -45,12 +45,12 @@ fn now(clock: c_int) -> Option<Duration> {
     CHANCE.get()?;
     match clock {
         libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
-            let wall = WALL + NOW.get();
+            let wall = WALL_CLOCK_OFFSET + NOW.get();
             let leap = Duration::from_millis(LEAP_MS.get().unsigned_abs());
             Some(if LEAP_MS.get() < 0 { wall - leap } else { wall + leap })
         }
         libc::CLOCK_MONOTONIC | libc::CLOCK_MONOTONIC_RAW | libc::CLOCK_MONOTONIC_COARSE | libc::CLOCK_BOOTTIME => {
-            Some(MONOTONIC + NOW.get())
+            Some(MONOTONIC_OFFSET + NOW.get())
         }
         _ => None,
     }

@@ -3,24 +3,24 @@
 
 use std::sync::Arc;
 
-use gpu_agent::agent::core::{Action, Core, Event as Told, Launch, Listing};
-use gpu_agent::agent::fence::{Content, Live};
+use gpu_agent::agent::core::{Action, Core, Event as Told, Launch, AttemptListing};
+use gpu_agent::agent::fence::{FenceState, FenceEntry};
 use gpu_agent::agent::health;
-use gpu_agent::agent::part::{Part, Rank};
+use gpu_agent::agent::part::{Part, RankState};
 use gpu_agent::discovery::{Fault, HealthEvent, xid};
 use gpu_agent::shim::control::Stop;
 use gpu_agent::shim::record::Outcome;
-use gpu_agent::shim::watch::Watch;
+use gpu_agent::shim::watch::ShimCore;
 use proto::v1;
 
-use super::event::{Answer, Event, Rpc, Site, Word};
-use super::machine::{Kept, Script, Shim};
+use super::event::{RpcResponse, Event, Rpc, Endpoint, StreamMessage};
+use super::machine::{AttemptDir, Script, Shim};
 use super::users::Owner;
 use super::world::World;
 
 /// Agents' calls give up after this long, a try at one replica after the second.
-const CALL_MS: u64 = 15_000;
-const TRY_MS: u64 = 2_000;
+const CALL_TIMEOUT_MS: u64 = 15_000;
+const TRY_TIMEOUT_MS: u64 = 2_000;
 pub const AGENTS_PER_RACK: usize = 4;
 /// The type of the slices that some machines have.
 pub const SLICE: &str = "a100-1g.5gb";
@@ -47,7 +47,7 @@ impl World {
         }
         machine.life += 1;
         if std::mem::take(&mut machine.disk.fence_lost) {
-            machine.disk.fence = Content { has_gaps: true, ..Content::default() };
+            machine.disk.fence = FenceState { has_gaps: true, ..FenceState::default() };
         }
         machine.backup = machine.disk.clone();
         let fence_new = machine.disk.fence.has_gaps;
@@ -72,28 +72,28 @@ impl World {
                     devices: live.devices.clone().into_iter().collect(),
                     ..Default::default()
                 };
-                Some(Kept { lease, open: false, port: 0, boot, exits: Default::default() })
+                Some(AttemptDir { lease, open: false, port: 0, boot, exits: Default::default() })
             });
             let Some(kept) = kept else { continue };
-            let mut part = Part::new(&kept.lease, Rank::Vanished);
+            let mut part = Part::new(&kept.lease, RankState::Vanished);
             for local in 0..kept.lease.ranks {
                 let shim = machine.shims.get(&(token, local)).filter(|_| kept.boot == boot);
                 part.ranks[local as usize] = match (kept.exits.get(&local), shim) {
-                    (Some(outcome), _) if kept.boot != boot => Rank::Ended(outcome.clone()).undated(),
-                    (Some(outcome), _) => Rank::Ended(outcome.clone()),
-                    (None, Some(shim)) if shim.started => Rank::Started,
-                    (None, Some(_)) => Rank::Waiting,
-                    (None, None) => Rank::Vanished,
+                    (Some(outcome), _) if kept.boot != boot => RankState::Ended(outcome.clone()).undated(),
+                    (Some(outcome), _) => RankState::Ended(outcome.clone()),
+                    (None, Some(shim)) if shim.started => RankState::Started,
+                    (None, Some(_)) => RankState::Waiting,
+                    (None, None) => RankState::Vanished,
                 };
                 if machine.strays.remove(&(token, local)).is_some() {
                     swept.push((token, local));
                 }
             }
             part.port = kept.port;
-            part.open = kept.open || part.ranks.contains(&Rank::Started);
+            part.open = kept.open || part.ranks.contains(&RankState::Started);
             attached += u64::from(part.is_alive());
             if !settled {
-                machine.disk.fence.add(token, Live::of(&kept.lease));
+                machine.disk.fence.add(token, FenceEntry::from_lease(&kept.lease));
             }
             let deadline = (0..kept.lease.ranks).filter_map(|local| machine.shims.get(&(token, local)));
             let deadline = deadline.map(|shim| shim.deadline).min().unwrap_or(0);
@@ -142,15 +142,15 @@ impl World {
         }
     }
 
-    pub fn to_agent(&mut self, agent: usize, life: u64, session: u64, word: Word) {
+    pub fn to_agent(&mut self, agent: usize, life: u64, session: u64, word: StreamMessage) {
         let machine = &mut self.machines[agent];
         let Some(process) = machine.agent.as_deref_mut() else { return };
         if machine.life != life || process.session != session {
             return;
         }
         match word {
-            Word::Message(message) => self.agent_step(agent, Told::FromLeader(message)),
-            Word::Closed => {
+            StreamMessage::Message(message) => self.agent_step(agent, Told::FromLeader(message)),
+            StreamMessage::Closed => {
                 process.conn = None;
                 self.agent_step(agent, Told::Disconnected);
             }
@@ -267,7 +267,7 @@ impl World {
         let lost = self.net.loses(&mut self.rng);
         let late = if lost { self.rng.range(200_000, 10_000_000) } else { 0 };
         let way = self.net.way(&mut self.rng) + late;
-        if !self.net.reaches(Site::Agent(agent), Site::Replica(replica)) {
+        if !self.net.reaches(Endpoint::Agent(agent), Endpoint::Replica(replica)) {
             return;
         }
         let Some(process) = self.machines[agent].agent.as_deref_mut() else { return };
@@ -276,7 +276,7 @@ impl World {
         self.after(arrives - now, Event::FromAgent { replica, conn, message });
     }
 
-    fn register(&mut self, agent: usize, listing: Listing) {
+    fn register(&mut self, agent: usize, listing: AttemptListing) {
         let machine = &self.machines[agent];
         let Some(process) = machine.agent.as_deref() else { return };
         let request = v1::RegisterRequest {
@@ -296,26 +296,26 @@ impl World {
 
     pub(super) fn agent_call(&mut self, agent: usize, rpc: Rpc) {
         let (life, rpc) = (self.machines[agent].life, self.after_checkpoints(agent, rpc));
-        self.call(Owner::Agent { agent, life }, rpc, CALL_MS, TRY_MS);
+        self.call(Owner::Agent { agent, life }, rpc, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
     }
 
     /// A call of this agent has its answer, or none.
-    pub fn agent_answered(&mut self, agent: usize, life: u64, rpc: &Arc<Rpc>, answer: Option<Answer>) {
+    pub fn agent_answered(&mut self, agent: usize, life: u64, rpc: &Arc<Rpc>, answer: Option<RpcResponse>) {
         let machine = &mut self.machines[agent];
         let Some(process) = machine.agent.as_deref_mut() else { return };
         if machine.life != life {
             return;
         }
         let event = match (&**rpc, answer) {
-            (Rpc::Register(..), Some(Answer::Registered(reply))) if reply.node_id == 0 => {
+            (Rpc::Register(..), Some(RpcResponse::Registered(reply))) if reply.node_id == 0 => {
                 self.sometimes.hit("a registration was overtaken by another");
                 Told::Overtaken { epoch: reply.epoch }
             }
-            (Rpc::Register(..), Some(Answer::Registered(reply))) => Told::Registered(reply),
+            (Rpc::Register(..), Some(RpcResponse::Registered(reply))) => Told::Registered(reply),
             (Rpc::Register(..), _) => Told::RegisterFailed,
-            (Rpc::Report(_), Some(Answer::Reported(refusals))) => Told::Reported(refusals),
+            (Rpc::Report(_), Some(RpcResponse::Reported(refusals))) => Told::Reported(refusals),
             (Rpc::Report(_), _) => Told::ReportFailed { stale_epoch: false },
-            (Rpc::Fetch(_), Some(Answer::Bodies(bodies))) => Told::Bodies(bodies),
+            (Rpc::Fetch(_), Some(RpcResponse::Bodies(bodies))) => Told::Bodies(bodies),
             (Rpc::Checkpoint { token, serial, then }, answer) => {
                 return self.relayed(agent, (*token, *serial), then, answer);
             }
@@ -325,14 +325,14 @@ impl World {
                     return;
                 }
                 match answer {
-                    Some(Answer::Opened { replica, conn }) => {
+                    Some(RpcResponse::Opened { replica, conn }) => {
                         process.conn = Some((replica, conn));
                         process.sent_until = 0;
                         Told::Connected
                     }
                     _ => {
                         let session = *session;
-                        let word = Word::Closed;
+                        let word = StreamMessage::Closed;
                         return self.after(200_000, Event::ToAgent { agent, life, session, word });
                     }
                 }
@@ -359,7 +359,7 @@ impl World {
             let fine = !machine.disk.attempts.contains_key(&lease.token)
                 && machine.disk.fence.check(lease.token, &lease.gpu_uuids).is_ok();
             if fine && !bad {
-                machine.disk.fence.add(lease.token, Live::of(lease));
+                machine.disk.fence.add(lease.token, FenceEntry::from_lease(lease));
                 taken.push(launch);
             } else {
                 failed.push((launch, true));
@@ -368,7 +368,7 @@ impl World {
         (machine.disk.fence.generation, machine.disk.fence.index) = set;
         for (launch, node_fault) in failed {
             let why = "the simulated machine refuses".to_owned();
-            let rank = Rank::Ended(Outcome::LaunchFailed { node_fault, in_vain: false, why });
+            let rank = RankState::Ended(Outcome::LaunchFailed { node_fault, in_vain: false, why });
             self.launched(agent, life, &launch, 0, vec![rank; launch.lease.ranks as usize]);
         }
         if !taken.is_empty() {
@@ -377,7 +377,7 @@ impl World {
         }
     }
 
-    fn launched(&mut self, agent: usize, life: u64, launch: &Launch, port: u32, ranks: Vec<Rank>) {
+    fn launched(&mut self, agent: usize, life: u64, launch: &Launch, port: u32, ranks: Vec<RankState>) {
         let wait = self.rng.range(300, 5_000);
         let event = Box::new(Told::Launched { token: launch.lease.token, port, ranks });
         self.after(wait, Event::Agent { agent, life, event });
@@ -395,19 +395,19 @@ impl World {
             let port =
                 if launch.open && lease.nodes > 1 { lease.master_port } else { 20_000 + (lease.token % 10_000) as u32 };
             let kept =
-                Kept { lease: lease.clone(), open: launch.open, port, boot: machine.boot, exits: Default::default() };
+                AttemptDir { lease: lease.clone(), open: launch.open, port, boot: machine.boot, exits: Default::default() };
             machine.disk.attempts.insert(lease.token, kept);
             let grace_ms = lease.kill_grace_ms.min(lease.ttl_ms / 4);
             let script = Script::parse(&launch.body.argv);
             if script.is_none() {
                 let why = "no such command".to_owned();
-                let rank = Rank::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: false, why });
+                let rank = RankState::Ended(Outcome::LaunchFailed { node_fault: false, in_vain: false, why });
                 let ranks = vec![rank; lease.ranks as usize];
                 self.launched(agent, life, &launch, port, ranks);
                 continue;
             }
             for local in 0..lease.ranks {
-                let watch = Watch::new(grace_ms, lease.limit_ms);
+                let watch = ShimCore::new(grace_ms, lease.limit_ms);
                 let shim = Shim::new(watch, launch.deadline, launch.open, script);
                 self.machines[agent].shims.insert((lease.token, local), shim);
                 self.rank_taken_up(agent, (lease.token, local), &lease);
@@ -415,7 +415,7 @@ impl World {
             for local in 0..lease.ranks {
                 self.shim_looks(agent, (lease.token, local));
             }
-            let rank = if launch.open { Rank::Started } else { Rank::Waiting };
+            let rank = if launch.open { RankState::Started } else { RankState::Waiting };
             self.launched(agent, life, &launch, port, vec![rank; lease.ranks as usize]);
         }
     }
@@ -435,9 +435,9 @@ impl World {
             gpu_uuid: self.machines[agent].gpus[slot].clone(),
             slot: slot as u32,
             what: Fault::Xid { code, pid: None },
-            judgement: xid::judge(code),
+            judgement: xid::diagnose(code),
         };
-        let Some(fact) = health::fact(&event) else { return };
+        let Some(fact) = health::from_event(&event) else { return };
         self.report_health(agent, vec![fact]);
     }
 

@@ -14,12 +14,12 @@ use super::sometimes::REQUIRED;
 use crate::seeds::{self, Limits, spread};
 
 /// Of so many seeds each thing that must happen sometimes is expected to have happened.
-const BIG: u64 = 100;
+const MIN_SEEDS_FOR_COVERAGE: u64 = 100;
 /// A seed shows something when at least so many faults, of so many kinds, took effect.
-const FAULTS: u64 = 10;
-const FAULT_KINDS: usize = 5;
+const MIN_EFFECTIVE_FAULTS: u64 = 10;
+const MIN_FAULT_KINDS: usize = 5;
 /// Runs that a failure may take to be shrunk.
-const SHRINK_RUNS: usize = 300;
+const MAX_SHRINK_RUNS: usize = 300;
 
 /// Which seeds run, and how.
 #[derive(Clone, Debug)]
@@ -62,7 +62,7 @@ impl Plan {
 
 /// What all seeds showed.
 #[derive(Debug, Default)]
-pub struct Sum {
+pub struct Summary {
     pub seeds: u64,
     /// Seeds with too few faults, or kinds of them, that took effect.
     pub thin: u64,
@@ -80,13 +80,13 @@ pub struct Sum {
     pub failures: Vec<Report>,
 }
 
-impl Sum {
+impl Summary {
     fn add(&mut self, report: Report, cpu: Duration) {
         self.seeds += 1;
         self.hash = seeds::with_seed(self.hash, report.setup.seed, report.hash);
         let (faults, kinds) = (report.took.values().sum(), report.took.len());
         self.each_took.push((faults, kinds));
-        self.thin += u64::from(faults < FAULTS || kinds < FAULT_KINDS);
+        self.thin += u64::from(faults < MIN_EFFECTIVE_FAULTS || kinds < MIN_FAULT_KINDS);
         let spent = self.spent.entry(report.setup.replicas).or_default();
         *spent = (spent.0 + report.simulated_ms, spent.1 + cpu);
         self.events += report.events;
@@ -106,19 +106,19 @@ impl Sum {
 }
 
 /// Runs the plan; failures are told as they are found.
-pub fn run(plan: &Plan) -> Sum {
+pub fn run(plan: &Plan) -> Summary {
     let simulated = AtomicU64::new(0);
     let one = |nth: u64| {
         if plan.simulated_ms.is_some_and(|limit| simulated.load(Ordering::Relaxed) >= limit) {
             return None;
         }
-        let setup = Setup::of(plan.first.wrapping_add(nth), None);
+        let setup = Setup::from_seed(plan.first.wrapping_add(nth), None);
         let before = thread_cpu();
         let report = super::run(&setup, &super::faults_of(&setup, &plan.only), plan.trace);
         simulated.fetch_add(report.simulated_ms, Ordering::Relaxed);
         Some((report, thread_cpu().saturating_sub(before)))
     };
-    let mut sum = Sum::default();
+    let mut sum = Summary::default();
     let limits = Limits { count: plan.count, wall: plan.wall, jobs: plan.jobs, keep_going: plan.keep_going };
     let failed = |(report, _): &(Report, Duration)| report.failure.is_some();
     seeds::run(limits, one, failed, |(report, cpu)| {
@@ -156,7 +156,7 @@ fn tell(plan: &Plan, report: &Report) {
         invariant: failure.invariant.clone(),
         faults: super::faults_of(&report.setup, &plan.only),
     };
-    let small = shrink(&found, SHRINK_RUNS);
+    let small = shrink(&found, MAX_SHRINK_RUNS);
     match small.write(dir) {
         Ok(path) => println!("  shrunk to {} faults: {}", small.faults.len(), path.display()),
         Err(error) => println!("  not kept in {}: {error}", dir.display()),
@@ -164,7 +164,7 @@ fn tell(plan: &Plan, report: &Report) {
 }
 
 /// The verdict of a run, for people; the last line is the hash. Whether everything held.
-pub fn conclude(plan: &Plan, sum: &Sum) -> (String, bool) {
+pub fn conclude(plan: &Plan, sum: &Summary) -> (String, bool) {
     let mut text = String::new();
     let simulated_ms: u64 = sum.spent.values().map(|(simulated_ms, _)| simulated_ms).sum();
     let cpu: Duration = sum.spent.values().map(|(_, cpu)| *cpu).sum();
@@ -196,9 +196,9 @@ pub fn conclude(plan: &Plan, sum: &Sum) -> (String, bool) {
     }
     if sum.thin > 0 {
         let _ =
-            writeln!(text, "{} seeds had fewer than {FAULTS} faults or {FAULT_KINDS} kinds that took effect", sum.thin);
+            writeln!(text, "{} seeds had fewer than {MIN_EFFECTIVE_FAULTS} faults or {MIN_FAULT_KINDS} kinds that took effect", sum.thin);
     }
-    let required = (sum.seeds >= BIG && plan.only.is_empty()).then_some(REQUIRED);
+    let required = (sum.seeds >= MIN_SEEDS_FOR_COVERAGE && plan.only.is_empty()).then_some(REQUIRED);
     let failed: Vec<u64> = sum.failures.iter().map(|report| report.setup.seed).collect();
     let valid = seeds::conclude(&mut text, &sum.sometimes, required, &failed, (sum.seeds, sum.hash));
     (text, valid)

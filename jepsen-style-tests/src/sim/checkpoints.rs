@@ -7,7 +7,7 @@ use proto::v1;
 use statemachine::apply::RELAY_ACTOR;
 use statemachine::{Cmd, Command, Outcome, RequestId, Token};
 
-use super::event::{Answer, Rpc};
+use super::event::{RpcResponse, Rpc};
 use super::machine::Key;
 use super::sometimes::RESUMED;
 use super::world::World;
@@ -57,9 +57,9 @@ impl World {
         agent: usize,
         (token, serial): (u64, u64),
         then: &Arc<Rpc>,
-        answer: Option<Answer>,
+        answer: Option<RpcResponse>,
     ) {
-        let Some(Answer::Outcome(outcome, _)) = answer else {
+        let Some(RpcResponse::Outcome(outcome, _)) = answer else {
             return self.agent_answered(agent, self.machines[agent].life, then, None);
         };
         if let Some((job, serials)) = self.checkpoints.pending.get_mut(&(agent, token))

@@ -12,7 +12,7 @@ use super::fault::Fault;
 
 /// The two ends of a message: replicas, agents, users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Site {
+pub enum Endpoint {
     Replica(usize),
     Agent(usize),
     User(usize),
@@ -54,7 +54,7 @@ pub enum Rpc {
 
 /// What a replica answers.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum RpcResponse {
     NotLeader(Option<usize>),
     /// It may have taken effect.
     Unknown,
@@ -82,8 +82,8 @@ pub enum Answer {
 #[derive(Debug)]
 pub enum Check {
     Beats(Vec<Beat>),
-    Read { from: Site, call: u64, attempt: u32, job: JobId },
-    KeepAlive { from: Site, call: u64, attempt: u32, session: SessionId, received_ms: u64 },
+    Read { from: Endpoint, call: u64, attempt: u32, job: JobId },
+    KeepAlive { from: Endpoint, call: u64, attempt: u32, session: SessionId, received_ms: u64 },
 }
 
 /// One heartbeat as the leader has it; `known_epoch`: the newest that was committed when it came.
@@ -98,7 +98,7 @@ pub struct Beat {
 
 /// What the leader's end of a stream says.
 #[derive(Clone, Debug)]
-pub enum Word {
+pub enum StreamMessage {
     Message(v1::LeaderMessage),
     Closed,
 }
@@ -109,16 +109,16 @@ pub enum Event {
     FaultOver(Fault),
     Request {
         replica: usize,
-        from: Site,
+        from: Endpoint,
         call: u64,
         attempt: u32,
         rpc: Arc<Rpc>,
     },
     Reply {
-        to: Site,
+        to: Endpoint,
         call: u64,
         attempt: u32,
-        answer: Answer,
+        answer: RpcResponse,
     },
     CallReady {
         call: u64,
@@ -145,7 +145,7 @@ pub enum Event {
         agent: usize,
         life: u64,
         session: u64,
-        word: Word,
+        word: StreamMessage,
     },
     Gather {
         replica: usize,
@@ -221,7 +221,7 @@ pub enum Event {
         agent: usize,
         slept_us: u64,
     },
-    User(super::users::Wish),
+    User(super::users::UserAction),
     /// The operator's command asks for the next step to another CA.
     Rotation,
 }
@@ -243,7 +243,7 @@ pub enum Process {
 
 impl Event {
     /// Where it happens: what is paused gets it later.
-    pub fn site(&self) -> Option<Site> {
+    pub fn site(&self) -> Option<Endpoint> {
         match self {
             Event::Request { replica, .. }
             | Event::Apply { replica, .. }
@@ -254,13 +254,13 @@ impl Event {
             | Event::Duty { replica, .. }
             | Event::Links { replica, .. }
             | Event::Plan { replica, .. }
-            | Event::Planned { replica, .. } => Some(Site::Replica(*replica)),
+            | Event::Planned { replica, .. } => Some(Endpoint::Replica(*replica)),
             Event::ToAgent { agent, .. }
             | Event::AgentTick { agent, .. }
             | Event::Agent { agent, .. }
             | Event::StartAgent { agent }
             | Event::Fence { agent, .. }
-            | Event::Spawn { agent, .. } => Some(Site::Agent(*agent)),
+            | Event::Spawn { agent, .. } => Some(Endpoint::Agent(*agent)),
             Event::Reply { to, .. } => Some(*to),
             _ => None,
         }
@@ -271,7 +271,7 @@ impl Event {
         match self {
             Event::Shim { agent, .. } | Event::Process { agent, .. } => Some(*agent),
             _ => match self.site() {
-                Some(Site::Agent(agent)) => Some(agent),
+                Some(Endpoint::Agent(agent)) => Some(agent),
                 _ => None,
             },
         }

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::random::Rng;
 use super::setup::Setup;
-use super::troubles::Trouble;
+use super::troubles::GpuCondition;
 
 /// One fault. Replicas and agents by number; times in ms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -188,7 +188,7 @@ pub enum Fault {
     TroubledGpu {
         agent: usize,
         slot: u64,
-        trouble: Trouble,
+        trouble: GpuCondition,
         for_ms: u64,
     },
     /// A user is an operator for a while, and changes the jobs of another one before, meanwhile and after.
@@ -262,7 +262,7 @@ impl Fault {
     }
 
     /// A cluster with such a fault is a secure one.
-    pub fn is_of_secure(&self) -> bool {
+    pub fn needs_secure_cluster(&self) -> bool {
         matches!(self, Fault::ChangeRole { .. } | Fault::LoseKey { .. } | Fault::OldDisk { .. } | Fault::Rotate { .. })
     }
 
@@ -467,7 +467,7 @@ fn one(kind: &str, setup: &Setup, rng: &mut Rng) -> Fault {
         }
         "withhold_gpu" => Fault::WithholdGpu { agent, slot: rng.below(8), for_ms: long },
         "troubled_gpu" => {
-            Fault::TroubledGpu { agent, slot: rng.below(8), trouble: rng.pick(&Trouble::ALL), for_ms: long }
+            Fault::TroubledGpu { agent, slot: rng.below(8), trouble: rng.pick(&GpuCondition::ALL), for_ms: long }
         }
         "change_role" => Fault::ChangeRole { for_ms: short },
         "lose_key" => Fault::LoseKey { agent, with_disk: rng.chance(500), for_ms: long / 2 },

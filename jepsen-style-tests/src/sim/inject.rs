@@ -4,8 +4,8 @@
 use super::event::Event;
 use super::fault::Fault;
 use super::machine::SimMachine;
-use super::net::Cut;
-use super::users::Wish;
+use super::net::NetworkPartition;
+use super::users::UserAction;
 use super::world::World;
 use raft_node::api::words::parse_gpu_uuid;
 use statemachine::command::NodeOut;
@@ -13,7 +13,7 @@ use statemachine::record::Role;
 use statemachine::{Command, NodeId};
 
 /// Machines may lose so many GPUs in sum: every shape must find a place in the end.
-const LOST_GPUS: u64 = 6;
+const MAX_LOST_GPUS: u64 = 6;
 /// The driver's number for a GPU that fell off the bus.
 const OFF_THE_BUS: u32 = 79;
 /// Longer than most leases.
@@ -59,23 +59,23 @@ impl World {
                 if self.replicas[leader].leadership.is_none() {
                     return false;
                 }
-                self.net.cuts.push(Cut::Island { replicas: 1 << leader, agents: with });
+                self.net.cuts.push(NetworkPartition::Island { replicas: 1 << leader, agents: with });
             }
-            Fault::Mute { replica, .. } => self.net.cuts.push(Cut::Mute(replica)),
-            Fault::Halves { mask, .. } => self.net.cuts.push(Cut::Halves(mask)),
+            Fault::Mute { replica, .. } => self.net.cuts.push(NetworkPartition::Mute(replica)),
+            Fault::Halves { mask, .. } => self.net.cuts.push(NetworkPartition::Halves(mask)),
             Fault::FollowersOnly { agent, .. } => {
                 let Some(replica) = self.lasting() else { return false };
-                self.net.cuts.push(Cut::Hidden { agent, replica });
+                self.net.cuts.push(NetworkPartition::Hidden { agent, replica });
             }
-            Fault::DeafAgent { agent, .. } => self.net.cuts.push(Cut::Deaf(agent)),
-            Fault::MuteAgent { agent, .. } => self.net.cuts.push(Cut::MuteAgent(agent)),
+            Fault::DeafAgent { agent, .. } => self.net.cuts.push(NetworkPartition::Deaf(agent)),
+            Fault::MuteAgent { agent, .. } => self.net.cuts.push(NetworkPartition::MuteAgent(agent)),
             Fault::SlowWords { agent, by_ms, for_ms } => {
                 self.net.slow_words_us.insert(agent, by_ms * 1_000);
                 let mute = Fault::MuteAgent { agent, for_ms: MUTE_AFTER_MS };
                 self.after(for_ms * 1_000, Event::Fault(mute));
             }
             Fault::LateWord { agent, by_ms, for_ms } => {
-                self.net.cuts.push(Cut::Parted(agent));
+                self.net.cuts.push(NetworkPartition::Parted(agent));
                 let slow = Fault::SlowDisk { by_ms, for_ms: LATE_WORD_MS + by_ms };
                 self.after(for_ms.saturating_sub(LATE_WORD_MS) * 1_000, Event::Fault(slow));
                 for again in [
@@ -87,7 +87,7 @@ impl World {
             }
             Fault::UsersSeeOne { .. } => {
                 let Some(replica) = self.lasting() else { return false };
-                self.net.cuts.push(Cut::UsersSee(replica));
+                self.net.cuts.push(NetworkPartition::UsersSee(replica));
             }
             Fault::CrashReplica { replica, .. } | Fault::Outage { replica, .. } => {
                 if !self.replicas[replica].up {
@@ -187,7 +187,7 @@ impl World {
             Fault::LoseGpu { agent, slot } => {
                 let slot = slot as usize % self.setup.gpus;
                 let lost = self.took.get("lose_gpu").copied().unwrap_or(0);
-                if lost >= LOST_GPUS || self.machines[agent].gpu_health[slot] != "OK" {
+                if lost >= MAX_LOST_GPUS || self.machines[agent].gpu_health[slot] != "OK" {
                     return false;
                 }
                 self.report_gpu(agent, slot, OFF_THE_BUS);
@@ -210,7 +210,7 @@ impl World {
             Fault::Drain { agent, evict_ms, .. } => {
                 let Some(node) = self.node_of(agent) else { return false };
                 let out = Some(NodeOut { reason: "maintenance".into(), evict_in_ms: Some(evict_ms) });
-                self.wish_after(1, Wish::Operate(Box::new(Command::NodeAdmin { node, out })));
+                self.wish_after(1, UserAction::Operate(Box::new(Command::NodeAdmin { node, out })));
             }
         }
         true
@@ -235,19 +235,19 @@ impl World {
             Fault::Loss { .. } => self.net.loss_permille = 0,
             Fault::Delay { .. } => self.net.extra_ms = 0,
             Fault::Duplicate { .. } => self.net.duplicate_permille = 0,
-            Fault::IsolateLeader { .. } => self.uncut(|cut| matches!(cut, Cut::Island { .. })),
-            Fault::Mute { replica, .. } => self.uncut(|cut| *cut == Cut::Mute(replica)),
-            Fault::Halves { mask, .. } => self.uncut(|cut| *cut == Cut::Halves(mask)),
+            Fault::IsolateLeader { .. } => self.uncut(|cut| matches!(cut, NetworkPartition::Island { .. })),
+            Fault::Mute { replica, .. } => self.uncut(|cut| *cut == NetworkPartition::Mute(replica)),
+            Fault::Halves { mask, .. } => self.uncut(|cut| *cut == NetworkPartition::Halves(mask)),
             Fault::FollowersOnly { agent, .. } => {
-                self.uncut(|cut| matches!(cut, Cut::Hidden { agent: hidden, .. } if *hidden == agent));
+                self.uncut(|cut| matches!(cut, NetworkPartition::Hidden { agent: hidden, .. } if *hidden == agent));
             }
-            Fault::DeafAgent { agent, .. } => self.uncut(|cut| *cut == Cut::Deaf(agent)),
-            Fault::MuteAgent { agent, .. } => self.uncut(|cut| *cut == Cut::MuteAgent(agent)),
+            Fault::DeafAgent { agent, .. } => self.uncut(|cut| *cut == NetworkPartition::Deaf(agent)),
+            Fault::MuteAgent { agent, .. } => self.uncut(|cut| *cut == NetworkPartition::MuteAgent(agent)),
             Fault::SlowWords { agent, .. } => {
                 self.net.slow_words_us.remove(&agent);
             }
-            Fault::LateWord { agent, .. } => self.uncut(|cut| *cut == Cut::Parted(agent)),
-            Fault::UsersSeeOne { .. } => self.uncut(|cut| matches!(cut, Cut::UsersSee(_))),
+            Fault::LateWord { agent, .. } => self.uncut(|cut| *cut == NetworkPartition::Parted(agent)),
+            Fault::UsersSeeOne { .. } => self.uncut(|cut| matches!(cut, NetworkPartition::UsersSee(_))),
             Fault::CrashReplica { replica, .. } | Fault::Outage { replica, .. } => self.restart_replica(replica),
             Fault::CrashLeader { .. } => {
                 // Only one replica at a time is away by this fault.
@@ -270,7 +270,7 @@ impl World {
             }
             Fault::Drain { agent, .. } => {
                 if let Some(node) = self.node_of(agent) {
-                    self.wish_after(1, Wish::Operate(Box::new(Command::NodeAdmin { node, out: None })));
+                    self.wish_after(1, UserAction::Operate(Box::new(Command::NodeAdmin { node, out: None })));
                 }
             }
             Fault::SickGpu { agent, slot, .. } => {
@@ -299,11 +299,11 @@ impl World {
         let uuid = parse_gpu_uuid(&self.machines[agent].gpus[slot as usize % self.setup.gpus]);
         let Some((node, gpu)) = self.node_of(agent).zip(uuid) else { return false };
         let command = Command::GpuAdmin { node, gpu, out: out.map(str::to_owned) };
-        self.wish_after(1, Wish::Operate(Box::new(command)));
+        self.wish_after(1, UserAction::Operate(Box::new(command)));
         true
     }
 
-    fn uncut(&mut self, lifted: impl Fn(&Cut) -> bool) {
+    fn uncut(&mut self, lifted: impl Fn(&NetworkPartition) -> bool) {
         if let Some(at) = self.net.cuts.iter().position(lifted) {
             self.net.cuts.remove(at);
         }

@@ -7,28 +7,28 @@ use std::sync::Arc;
 use proto::desired::Mirror;
 use proto::v1;
 use raft_node::api::health;
-use raft_node::api::requests::{self, Present};
+use raft_node::api::requests::{self, ArrivalContext};
 use raft_node::leader::affected_nodes::{Affected, AffectedNodes};
-use raft_node::leader::keeper::Keeper;
-use raft_node::leader::offered::Offered;
+use raft_node::leader::keeper::LeaseTracker;
+use raft_node::leader::offered::DesiredDelta;
 use raft_node::leader::{beats, duties, fencing, of_silence};
 use statemachine::command::{Code, RegisterNode};
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply};
 
-use super::event::{Answer, Beat, Check, Event, Rpc, Site, Word};
+use super::event::{RpcResponse, Beat, Check, Event, Rpc, Endpoint, StreamMessage};
 use super::net::Clock;
 use super::planner::Planner;
 use super::world::World;
 
 const GATHER_US: u64 = 20_000;
 const LINKS_US: u64 = 2_000;
-const DUTY_US: u64 = duties::PERIOD.as_micros() as u64;
+const DUTY_US: u64 = duties::ROUND_INTERVAL.as_micros() as u64;
 
 /// What a command's outcome goes to: a call, the planner, or nothing.
 #[derive(Clone, Debug)]
 pub enum Waiter {
-    Call { from: Site, call: u64, attempt: u32, rpc: Arc<Rpc> },
+    Call { from: Endpoint, call: u64, attempt: u32, rpc: Arc<Rpc> },
     Plan { leadership: u64 },
     Duty,
 }
@@ -40,7 +40,7 @@ pub struct Conn {
     pub life: u64,
     pub session: u64,
     pub node: Option<u32>,
-    offered: Offered,
+    offered: DesiredDelta,
     mirror: Mirror,
     /// Messages from while the agent was cut off: the stream repeats them afterwards.
     unsent: Vec<v1::leader_message::What>,
@@ -55,7 +55,7 @@ pub struct Leadership {
     opened_ms: u64,
     opened_wall_ms: i64,
     clock_at_start_ms: u64,
-    pub keeper: Keeper,
+    pub keeper: LeaseTracker,
     pub fencing: fencing::policy::Policy,
     pub conns: BTreeMap<u64, Conn>,
     /// The newest stream of each node.
@@ -103,7 +103,7 @@ impl World {
             opened_ms,
             opened_wall_ms,
             clock_at_start_ms: replica.state.meta.clock_ms,
-            keeper: Keeper::new(&replica.state, 0),
+            keeper: LeaseTracker::new(&replica.state, 0),
             fencing: Default::default(),
             conns: BTreeMap::new(),
             links: BTreeMap::new(),
@@ -133,8 +133,8 @@ impl World {
 
     // ------------------------------------------------------------------------------------------------- requests
 
-    pub fn request(&mut self, at: usize, from: Site, call: u64, attempt: u32, rpc: Arc<Rpc>) {
-        if !self.replicas[at].up || !self.net.reaches(from, Site::Replica(at)) {
+    pub fn request(&mut self, at: usize, from: Endpoint, call: u64, attempt: u32, rpc: Arc<Rpc>) {
+        if !self.replicas[at].up || !self.net.reaches(from, Endpoint::Replica(at)) {
             return;
         }
         let waiter = Waiter::Call { from, call, attempt, rpc: rpc.clone() };
@@ -144,7 +144,7 @@ impl World {
         }
         if self.replicas[at].leadership.is_none() {
             let hint = self.replicas[at].leader.filter(|leader| *leader != at);
-            return self.answer(at, &waiter, Answer::NotLeader(hint));
+            return self.answer(at, &waiter, RpcResponse::NotLeader(hint));
         }
         let command = match &*rpc {
             Rpc::Read { .. } => return,
@@ -156,11 +156,11 @@ impl World {
                 return self.enter(at, cmd, waiter);
             }
             Rpc::Register(request, key) => match requests::register((**request).clone(), self.present(at)) {
-                Ok(register) => match requests::overtaken(&self.replicas[at].state, &register) {
-                    Some(overtaken) => return self.answer(at, &waiter, Answer::Registered(overtaken)),
+                Ok(register) => match requests::superseded_reply(&self.replicas[at].state, &register) {
+                    Some(overtaken) => return self.answer(at, &waiter, RpcResponse::Registered(overtaken)),
                     None => Command::RegisterNode(Box::new(RegisterNode { key: *key, ..register })),
                 },
-                Err(_) => return self.answer(at, &waiter, Answer::RegisterRefused),
+                Err(_) => return self.answer(at, &waiter, RpcResponse::RegisterRefused),
             },
             Rpc::Report(request) => match requests::report(request.clone(), self.present(at)) {
                 Ok(report) => Command::Report(report),
@@ -171,13 +171,13 @@ impl World {
                     for body in commands {
                         self.enter(at, cmd_of("agent", body), Waiter::Duty);
                     }
-                    return self.answer(at, &waiter, Answer::Reported(Vec::new()));
+                    return self.answer(at, &waiter, RpcResponse::Reported(Vec::new()));
                 }
                 Err(status) => return self.violate("agents_speak", format!("health facts were refused: {status}")),
             },
             Rpc::Fetch(jobs) => {
                 let bodies = self.bodies(at, jobs);
-                return self.answer(at, &waiter, Answer::Bodies(bodies));
+                return self.answer(at, &waiter, RpcResponse::Bodies(bodies));
             }
             Rpc::KeepAlive { session } => {
                 let leadership = self.replicas[at].leadership.as_deref();
@@ -193,11 +193,11 @@ impl World {
         self.enter(at, cmd_of("agent", command), waiter);
     }
 
-    fn present(&self, at: usize) -> Present {
+    fn present(&self, at: usize) -> ArrivalContext {
         let replica = &self.replicas[at];
         let clock_ms = replica.leadership.as_deref().map_or(0, |leads| leads.cluster_ms(&replica.clock, self.now));
         let real_ms = replica.state.meta.real_at(clock_ms, replica.clock.wall_ms(self.now));
-        Present { level: replica.state.meta.level, real_ms }
+        ArrivalContext { level: replica.state.meta.level, real_ms }
     }
 
     fn bodies(&self, at: usize, jobs: &[u64]) -> Vec<v1::JobBody> {
@@ -230,15 +230,15 @@ impl World {
         self.propose(at, cmds, waiters);
     }
 
-    pub fn answer(&mut self, at: usize, waiter: &Waiter, answer: Answer) {
+    pub fn answer(&mut self, at: usize, waiter: &Waiter, answer: RpcResponse) {
         self.send_answer(at, waiter, answer);
     }
 
     /// When it arrives; `None` if it does not.
-    fn send_answer(&mut self, at: usize, waiter: &Waiter, answer: Answer) -> Option<u64> {
+    fn send_answer(&mut self, at: usize, waiter: &Waiter, answer: RpcResponse) -> Option<u64> {
         let Waiter::Call { from, call, attempt, .. } = waiter else { return None };
         let (from, call, attempt) = (*from, *call, *attempt);
-        if !self.net.reaches(Site::Replica(at), from) || self.net.loses(&mut self.rng) {
+        if !self.net.reaches(Endpoint::Replica(at), from) || self.net.loses(&mut self.rng) {
             return None;
         }
         let way = self.net.way(&mut self.rng);
@@ -259,19 +259,19 @@ impl World {
         }
     }
 
-    fn reply(&mut self, at: usize, rpc: &Rpc, outcome: Outcome) -> Answer {
+    fn reply(&mut self, at: usize, rpc: &Rpc, outcome: Outcome) -> RpcResponse {
         let now = self.now;
         let replica = &mut self.replicas[at];
         match (rpc, outcome) {
             (Rpc::Register(..), Outcome::Done(Reply::Registered { node, epoch })) => {
-                Answer::Registered(requests::registered(&replica.state, node, epoch))
+                RpcResponse::Registered(requests::register_reply(&replica.state, node, epoch))
             }
             (Rpc::Register(request, _), Outcome::Rejected(no)) if no.code == Code::EpochStale => {
                 let name = request.machine.as_ref().map_or("", |machine| machine.name.as_str());
                 let epoch = replica.state.node_epoch(name);
-                Answer::Registered(requests::registered(&replica.state, NodeId(0), epoch))
+                RpcResponse::Registered(requests::register_reply(&replica.state, NodeId(0), epoch))
             }
-            (Rpc::Register(..), _) => Answer::RegisterRefused,
+            (Rpc::Register(..), _) => RpcResponse::RegisterRefused,
             (Rpc::Report(_), Outcome::Done(Reply::Report(answers))) => {
                 let word = |answer: Result<(), statemachine::Rejection>| {
                     answer.err().map(|no| no.code.name().to_owned()).unwrap_or_default()
@@ -279,11 +279,11 @@ impl World {
                 for refused in answers.iter().filter_map(|answer| answer.as_ref().err()) {
                     self.sometimes.hit_code("a report was refused", refused.code.name());
                 }
-                Answer::Reported(answers.into_iter().map(word).collect())
+                RpcResponse::Reported(answers.into_iter().map(word).collect())
             }
             (Rpc::Report(request), Outcome::Rejected(no)) => {
                 self.sometimes.hit_code("a report was refused", no.code.name());
-                Answer::Reported(vec![no.code.name().to_owned(); request.items.len()])
+                RpcResponse::Reported(vec![no.code.name().to_owned(); request.items.len()])
             }
             (_, outcome) => {
                 if let (Outcome::Done(Reply::Stored(StoredReply::Session(session))), Some(leadership)) =
@@ -292,7 +292,7 @@ impl World {
                     let now_ms = leadership.now_ms(&replica.clock, now);
                     leadership.keeper.hear_session(*session, now_ms);
                 }
-                Answer::Outcome(outcome, replica.state.meta.rev.0)
+                RpcResponse::Outcome(outcome, replica.state.meta.rev.0)
             }
         }
     }
@@ -305,15 +305,15 @@ impl World {
             return self.checked(at, 0, 0, check);
         }
         let leader = self.replicas[at].leader.or(self.replicas[at].leadership.as_ref().map(|_| at));
-        let Some(leader) = leader else { return self.answer(at, waiter, Answer::Unreachable) };
+        let Some(leader) = leader else { return self.answer(at, waiter, RpcResponse::Unreachable) };
         let able = self.raft.leader == Some(leader)
-            && self.net.linked(Site::Replica(at), Site::Replica(leader))
+            && self.net.linked(Endpoint::Replica(at), Endpoint::Replica(leader))
             && self.replicas[leader].awake(self.now)
             && self.replicas[leader].leadership.is_some()
             && self.has_quorum(leader, self.raft.term);
         if !able {
             self.sometimes.hit("a stale leader refused a read");
-            return self.answer(at, waiter, Answer::Unreachable);
+            return self.answer(at, waiter, RpcResponse::Unreachable);
         }
         let began_index = self.committed();
         let wait = 2 * self.net.way(&mut self.rng);
@@ -350,7 +350,7 @@ impl World {
             Check::Read { from, call, attempt, job } => {
                 let state = &self.replicas[at].state;
                 let found = state.jobs.contains(&job) || state.ended_job(job).is_some();
-                let answer = Answer::Seen { revision: state.meta.rev.0, found };
+                let answer = RpcResponse::Seen { revision: state.meta.rev.0, found };
                 let rpc = Arc::new(Rpc::Read { job });
                 self.answer(at, &Waiter::Call { from, call, attempt, rpc }, answer);
             }
@@ -365,7 +365,7 @@ impl World {
                     leadership.keeper.hear_session(session, received_ms);
                 }
                 let rpc = Arc::new(Rpc::KeepAlive { session });
-                self.answer(at, &Waiter::Call { from, call, attempt, rpc }, Answer::Alive(alive));
+                self.answer(at, &Waiter::Call { from, call, attempt, rpc }, RpcResponse::Alive(alive));
             }
         }
     }
@@ -383,14 +383,14 @@ impl World {
     ) {
         let id = self.fresh();
         // No message of a stream overtakes the answer that opens it.
-        let sent_until = self.send_answer(at, waiter, Answer::Opened { replica: at, conn: id }).unwrap_or(0);
+        let sent_until = self.send_answer(at, waiter, RpcResponse::Opened { replica: at, conn: id }).unwrap_or(0);
         let Some(leadership) = self.replicas[at].leadership.as_deref_mut() else { return };
         let conn = Conn {
             agent,
             life,
             session,
             node: None,
-            offered: Offered::default(),
+            offered: DesiredDelta::default(),
             mirror: Mirror::default(),
             unsent: Vec::new(),
             sent_until,
@@ -400,10 +400,10 @@ impl World {
     }
 
     pub fn close(&mut self, at: usize, conn: &Conn) {
-        if self.net.reaches(Site::Replica(at), Site::Agent(conn.agent)) {
+        if self.net.reaches(Endpoint::Replica(at), Endpoint::Agent(conn.agent)) {
             let (agent, life, session) = (conn.agent, conn.life, conn.session);
             let way = self.net.way(&mut self.rng) + 200_000;
-            self.after(way, Event::ToAgent { agent, life, session, word: Word::Closed });
+            self.after(way, Event::ToAgent { agent, life, session, word: StreamMessage::Closed });
         }
     }
 
@@ -420,7 +420,7 @@ impl World {
             leadership.links.insert(node, id);
         }
         let now_ms = leadership.now_ms(&replica.clock, now);
-        let heard = leadership.keeper.hear(&replica.state, NodeId(node), message.epoch, now_ms);
+        let heard = leadership.keeper.record_heartbeat(&replica.state, NodeId(node), message.epoch, now_ms);
         leadership.beats.push(Beat { conn: id, node, epoch: message.epoch, number: message.heartbeat, known_epoch });
         let gather = !std::mem::replace(&mut leadership.gathering, true);
         let leadership = leadership.id;
@@ -483,7 +483,7 @@ impl World {
             return self.close(at, &conn);
         }
         conn.unsent.push(what);
-        if !self.net.reaches(Site::Replica(at), Site::Agent(agent)) {
+        if !self.net.reaches(Endpoint::Replica(at), Endpoint::Agent(agent)) {
             return;
         }
         let slow = self.net.slow_words_us.get(&agent).copied().unwrap_or(0);
@@ -491,7 +491,7 @@ impl World {
         let said = std::mem::take(&mut conn.unsent);
         conn.sent_until = arrives + said.len() as u64 - 1;
         for (nth, what) in said.into_iter().enumerate() {
-            let word = Word::Message(v1::LeaderMessage { what: Some(what) });
+            let word = StreamMessage::Message(v1::LeaderMessage { what: Some(what) });
             self.after(arrives - now + nth as u64, Event::ToAgent { agent, life, session, word });
         }
     }

@@ -1,13 +1,14 @@
 //! The GPU machines: what is on their disks, which shims watch which processes, and how a killed process dies. Shims decide by the
-//! real [`Watch`]; everything here is what the kernel and the disk would do. Which process runs where is told to the auditor.
+//! real [`ShimCore`]; everything here is what the kernel and the disk would do. Which process runs where is told to the
+//! auditor.
 
 use std::collections::BTreeMap;
 
 use gpu_agent::agent::fence;
-use gpu_agent::agent::part::Rank;
+use gpu_agent::agent::part::RankState;
 use gpu_agent::shim::control::Stop;
 use gpu_agent::shim::record::{Cause, Exit, Outcome};
-use gpu_agent::shim::watch::{Do, Seen, Watch};
+use gpu_agent::shim::watch::{ShimAction, ShimEvent, ShimCore};
 
 use super::agent::AgentProcess;
 use super::event::{Event, Process};
@@ -53,7 +54,7 @@ pub type Key = (u64, u32);
 
 /// An attempt's directory.
 #[derive(Clone, Debug)]
-pub struct Kept {
+pub struct AttemptDir {
     pub lease: proto::v1::DesiredLease,
     pub open: bool,
     pub port: u32,
@@ -64,13 +65,13 @@ pub struct Kept {
 
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
-    pub fence: fence::Content,
+    pub fence: fence::FenceState,
     pub fence_lost: bool,
-    pub attempts: BTreeMap<u64, Kept>,
+    pub attempts: BTreeMap<u64, AttemptDir>,
 }
 
 pub struct Shim {
-    pub watch: Watch,
+    pub watch: ShimCore,
     pub deadline: u64,
     pub stop: Option<Stop>,
     pub open: bool,
@@ -85,7 +86,7 @@ pub struct Shim {
 }
 
 impl Shim {
-    pub fn new(watch: Watch, deadline: u64, open: bool, script: Option<Script>) -> Self {
+    pub fn new(watch: ShimCore, deadline: u64, open: bool, script: Option<Script>) -> Self {
         Self {
             watch,
             deadline,
@@ -131,17 +132,17 @@ pub struct SimMachine {
 
 impl World {
     /// Hands the shim what it sees and does what it decides.
-    pub fn shim_step(&mut self, agent: usize, key: Key, seen: Seen) {
+    pub fn shim_step(&mut self, agent: usize, key: Key, seen: ShimEvent) {
         let now_ms = self.machines[agent].clock.deadline_ms(self.now);
         let Some(shim) = self.machines[agent].shims.get_mut(&key) else { return };
         for what in shim.watch.step(seen, now_ms) {
             match what {
-                Do::Start => self.start_rank(agent, key),
-                Do::Signal(_) => self.terminate(agent, key),
+                ShimAction::Start => self.start_rank(agent, key),
+                ShimAction::Signal(_) => self.terminate(agent, key),
                 // No simulated job asks for it.
-                Do::Warn(_) => {}
-                Do::KillAll => self.kill_rank(agent, key),
-                Do::Record(outcome) => return self.record(agent, key, outcome),
+                ShimAction::Warn(_) => {}
+                ShimAction::KillAll => self.kill_rank(agent, key),
+                ShimAction::Record(outcome) => return self.record(agent, key, outcome),
             }
         }
         self.shim_sleeps(agent, key);
@@ -150,7 +151,7 @@ impl World {
     /// The control page, read again: the timer fired, or the agent woke the shim.
     pub fn shim_looks(&mut self, agent: usize, key: Key) {
         let Some(shim) = self.machines[agent].shims.get(&key) else { return };
-        let seen = Seen::Page { deadline: shim.deadline, stop: shim.stop, open: shim.open };
+        let seen = ShimEvent::Page { deadline: shim.deadline, stop: shim.stop, open: shim.open };
         self.shim_step(agent, key, seen);
     }
 
@@ -232,8 +233,8 @@ impl World {
                         self.after(run_ms * 1_000, ends);
                     }
                     self.record_checkpoint(agent, key);
-                    self.shim_step(agent, key, Seen::Started);
-                    self.tell_rank(agent, key, Rank::Started);
+                    self.shim_step(agent, key, ShimEvent::Started);
+                    self.tell_rank(agent, key, RankState::Started);
                 }
                 Process::Ends { code } | Process::Aborts { code } | Process::GivesWay { code } if shim.running => {
                     if matches!(what, Process::Ends { .. }) && code != 0 {
@@ -248,7 +249,7 @@ impl World {
                     let gone = !shim.descendants;
                     self.record_checkpoint(agent, key);
                     self.rank_ended(agent, key, exit);
-                    self.shim_step(agent, key, Seen::RankEnded(exit));
+                    self.shim_step(agent, key, ShimEvent::RankEnded(exit));
                     if gone {
                         self.all_gone(agent, key);
                     }
@@ -260,7 +261,7 @@ impl World {
                         let exit = Exit { code: 0, signal: 9 };
                         shim.exit = Some(exit);
                         self.rank_ended(agent, key, exit);
-                        self.shim_step(agent, key, Seen::RankEnded(exit));
+                        self.shim_step(agent, key, ShimEvent::RankEnded(exit));
                     }
                     self.all_gone(agent, key);
                 }
@@ -268,13 +269,13 @@ impl World {
             }
         } else if what == Process::Killed && self.machines[agent].strays.remove(&key).is_some() {
             self.rank_gone(agent, key);
-            self.tell_rank(agent, key, Rank::Vanished);
+            self.tell_rank(agent, key, RankState::Vanished);
         }
     }
 
     fn all_gone(&mut self, agent: usize, key: Key) {
         self.rank_gone(agent, key);
-        self.shim_step(agent, key, Seen::AllGone);
+        self.shim_step(agent, key, ShimEvent::AllGone);
     }
 
     /// The exit record, synced; the shim is no more.
@@ -290,11 +291,11 @@ impl World {
         if matches!(outcome, Outcome::Exited { cause: Cause::LeaseEnd | Cause::Interrupted, .. }) {
             self.crash_peers(key.0);
         }
-        self.tell_rank(agent, key, Rank::Ended(outcome));
+        self.tell_rank(agent, key, RankState::Ended(outcome));
     }
 
     /// What the agent's watcher tells it a moment later.
-    fn tell_rank(&mut self, agent: usize, key: Key, rank: Rank) {
+    fn tell_rank(&mut self, agent: usize, key: Key, rank: RankState) {
         let machine = &self.machines[agent];
         if machine.agent.is_none() {
             return;
@@ -315,7 +316,7 @@ impl World {
         let alive = shim.running || shim.descendants;
         if !alive {
             self.rank_gone(agent, key);
-            self.tell_rank(agent, key, Rank::Vanished);
+            self.tell_rank(agent, key, RankState::Vanished);
         } else if self.setup.weak {
             self.machines[agent].strays.insert(key, ());
             if self.machines[agent].agent.is_some() {
@@ -327,7 +328,7 @@ impl World {
                 self.rank_ended(agent, key, Exit { code: 0, signal: 9 });
             }
             self.rank_gone(agent, key);
-            self.tell_rank(agent, key, Rank::Vanished);
+            self.tell_rank(agent, key, RankState::Vanished);
         }
         true
     }
@@ -355,7 +356,7 @@ impl World {
                 let what = Process::GivesWay { code };
                 self.after(wait_ms * 1_000 + 200, Event::Process { agent, boot, key, what });
             }
-            self.shim_step(agent, key, Seen::Signalled);
+            self.shim_step(agent, key, ShimEvent::Signalled);
         }
     }
 

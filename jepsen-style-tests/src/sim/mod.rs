@@ -34,7 +34,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use fault::Timed;
 use setup::Setup;
-use sometimes::Sometimes;
+use sometimes::Coverage;
 use trace::Trace;
 use world::{Failure, World};
 
@@ -44,7 +44,7 @@ pub struct Report {
     pub setup: Setup,
     pub hash: u64,
     pub failure: Option<Failure>,
-    pub sometimes: Sometimes,
+    pub sometimes: Coverage,
     /// Faults that took effect, by kind.
     pub took: BTreeMap<&'static str, u64>,
     pub events: u64,

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::event::Site;
+use super::event::Endpoint;
 use super::random::Rng;
 
 /// A fault that cuts sites off from each other until it is lifted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum NetworkPartition {
     /// Between the sites of the set and all others: replicas by mask, agents by mask of their number modulo 4.
     Island { replicas: u64, agents: u64 },
     /// What this replica sends to replicas.
@@ -26,31 +26,31 @@ pub enum Cut {
     UsersSee(usize),
 }
 
-impl Cut {
-    fn holds(&self, from: Site, to: Site) -> bool {
+impl NetworkPartition {
+    fn holds(&self, from: Endpoint, to: Endpoint) -> bool {
         match *self {
-            Cut::Island { replicas, agents } => {
-                let inside = |site: Site| match site {
-                    Site::Replica(at) => replicas >> at & 1 == 1,
-                    Site::Agent(at) => agents >> (at % 4) & 1 == 1,
-                    Site::User(at) => at == 0,
+            NetworkPartition::Island { replicas, agents } => {
+                let inside = |site: Endpoint| match site {
+                    Endpoint::Replica(at) => replicas >> at & 1 == 1,
+                    Endpoint::Agent(at) => agents >> (at % 4) & 1 == 1,
+                    Endpoint::User(at) => at == 0,
                 };
                 inside(from) != inside(to)
             }
-            Cut::Mute(at) => from == Site::Replica(at) && matches!(to, Site::Replica(_)),
-            Cut::Halves(mask) => match (from, to) {
-                (Site::Replica(a), Site::Replica(b)) => mask >> a & 1 != mask >> b & 1,
+            NetworkPartition::Mute(at) => from == Endpoint::Replica(at) && matches!(to, Endpoint::Replica(_)),
+            NetworkPartition::Halves(mask) => match (from, to) {
+                (Endpoint::Replica(a), Endpoint::Replica(b)) => mask >> a & 1 != mask >> b & 1,
                 _ => false,
             },
-            Cut::Hidden { agent, replica } => {
+            NetworkPartition::Hidden { agent, replica } => {
                 let pair = [from, to];
-                pair.contains(&Site::Agent(agent)) && pair.contains(&Site::Replica(replica))
+                pair.contains(&Endpoint::Agent(agent)) && pair.contains(&Endpoint::Replica(replica))
             }
-            Cut::Deaf(agent) => to == Site::Agent(agent),
-            Cut::MuteAgent(agent) => from == Site::Agent(agent),
-            Cut::Parted(agent) => [from, to].contains(&Site::Agent(agent)),
-            Cut::UsersSee(replica) => match (from, to) {
-                (Site::User(_), Site::Replica(at)) | (Site::Replica(at), Site::User(_)) => at != replica,
+            NetworkPartition::Deaf(agent) => to == Endpoint::Agent(agent),
+            NetworkPartition::MuteAgent(agent) => from == Endpoint::Agent(agent),
+            NetworkPartition::Parted(agent) => [from, to].contains(&Endpoint::Agent(agent)),
+            NetworkPartition::UsersSee(replica) => match (from, to) {
+                (Endpoint::User(_), Endpoint::Replica(at)) | (Endpoint::Replica(at), Endpoint::User(_)) => at != replica,
                 _ => false,
             },
         }
@@ -59,7 +59,7 @@ impl Cut {
 
 #[derive(Debug, Default)]
 pub struct Net {
-    pub cuts: Vec<Cut>,
+    pub cuts: Vec<NetworkPartition>,
     pub loss_permille: u64,
     pub duplicate_permille: u64,
     pub extra_ms: u64,
@@ -69,12 +69,12 @@ pub struct Net {
 }
 
 impl Net {
-    pub fn reaches(&self, from: Site, to: Site) -> bool {
+    pub fn reaches(&self, from: Endpoint, to: Endpoint) -> bool {
         self.cuts.is_empty() || !self.cuts.iter().any(|cut| cut.holds(from, to))
     }
 
     /// Whether both reach each other.
-    pub fn linked(&self, a: Site, b: Site) -> bool {
+    pub fn linked(&self, a: Endpoint, b: Endpoint) -> bool {
         self.cuts.is_empty() || (self.reaches(a, b) && self.reaches(b, a))
     }
 
@@ -126,12 +126,12 @@ impl Clock {
 
     /// The clock that deadlines are counted by, as the agent's code chooses it.
     pub fn deadline_ms(&self, true_us: u64) -> u64 {
-        gpu_agent::clock::of_deadlines(|| self.boot_ms(true_us), || self.monotonic_ms(true_us))
+        gpu_agent::clock::deadline_clock(|| self.boot_ms(true_us), || self.monotonic_ms(true_us))
     }
 
     /// When that clock will show `ms`, in true time.
     pub fn when_deadline(&self, ms: u64) -> u64 {
-        let local_us = gpu_agent::clock::of_deadlines(
+        let local_us = gpu_agent::clock::deadline_clock(
             || u128::from(ms) * 1_000,
             || u128::from(ms) * 1_000 + u128::from(self.slept_us),
         );

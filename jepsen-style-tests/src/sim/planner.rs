@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use raft_node::leader::cycles::{Cost, Cycles};
 use raft_node::leader::duties;
-use raft_node::leader::replan::Settled;
+use raft_node::leader::replan::SettledPlan;
 use scheduling::Reason;
 use scheduling::plan::{Cache, plan};
-use statemachine::command::{Place, PlacePart};
-use statemachine::state::Kin;
+use statemachine::command::{TaskPlacement, PlacementPart};
+use statemachine::state::SchedulingClass;
 use statemachine::{Command, NodeId, Outcome, Reply};
 
 use super::event::Event;
@@ -19,13 +19,13 @@ use super::world::World;
 const PLAN_US: u64 = 1_000;
 /// No queue here is long, so one cycle in so many counts as long: for a while short ones follow, with a front of few jobs.
 const LONG: u64 = 8;
-const LONG_TAKES: Duration = Duration::from_millis(100);
+const LONG_CYCLE_DURATION: Duration = Duration::from_millis(100);
 const FRONT: usize = 3;
 
 pub struct Planner {
     pub cache: Cache,
     cycles: Cycles,
-    settled: Option<Settled>,
+    settled: Option<SettledPlan>,
     /// Plans that wait for their outcome; 0 = none.
     proposed: usize,
     placed: usize,
@@ -92,17 +92,17 @@ impl World {
         let made = plan(&replica.state, &mut planner.cache, &limits, &unheard);
         let apart = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::Topology { .. }));
         let set_aside = made.reasons.iter().any(|(_, reason)| matches!(**reason, Reason::SetAside { .. }));
-        planner.settled = Settled::after(&made, &limits, &replica.state, unheard);
+        planner.settled = SettledPlan::after(&made, &limits, &replica.state, unheard);
         if planner.cycles.ends_at_front(&made) && !made.places.is_empty() {
             self.sometimes.hit("a short cycle started a job between two long ones");
         }
         let is_long = serial.is_multiple_of(LONG);
-        let cost = Cost { took: if is_long { LONG_TAKES } else { Duration::ZERO }, is_long };
+        let cost = Cost { took: if is_long { LONG_CYCLE_DURATION } else { Duration::ZERO }, is_long };
         planner.cycles.planned(&made, made.memory(&replica.state), cost, Duration::from_micros(now));
         planner.busy = true;
         planner.woken = false;
         for gang in made.places.iter().filter(|place| place.parts.len() > 1) {
-            let node = |part: &PlacePart| replica.state.nodes.get(&part.node);
+            let node = |part: &PlacementPart| replica.state.nodes.get(&part.node);
             let racks: BTreeSet<_> =
                 gang.parts.iter().filter_map(node).map(|node| node.value.labels.get("rack")).collect();
             self.sometimes.hit(match racks.len() {
@@ -110,12 +110,12 @@ impl World {
                 _ => "a gang was planned over several racks",
             });
         }
-        let queued = |place: &Place| replica.state.jobs.get(&place.task.job).map(|job| &job.value);
-        let in_turn: Vec<&Place> =
+        let queued = |place: &TaskPlacement| replica.state.jobs.get(&place.task.job).map(|job| &job.value);
+        let in_turn: Vec<&TaskPlacement> =
             made.places.iter().filter(|place| !replica.state.claims.contains(&place.task)).collect();
         let overtakes = in_turn.windows(2).any(|pair| match (queued(pair[0]), queued(pair[1])) {
             (Some(one), Some(other)) => {
-                Kin::of(one, None).level() == Kin::of(other, None).level() && one.seq > other.seq
+                SchedulingClass::new(one, None).level() == SchedulingClass::new(other, None).level() && one.seq > other.seq
             }
             _ => false,
         });
@@ -140,7 +140,7 @@ impl World {
     }
 
     /// The fault of a wrong planner: sends half of the gangs to random machines.
-    fn misplace(&mut self, at: usize, place: &mut Place) {
+    fn misplace(&mut self, at: usize, place: &mut TaskPlacement) {
         if self.rng.chance(500) {
             return;
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use statemachine::record::LogPosition;
 use statemachine::{Cmd, Entry, LEVEL, State};
 
-use super::event::{Answer, Event, Site};
+use super::event::{RpcResponse, Event, Endpoint};
 use super::leader::{Leadership, Waiter};
 use super::net::Clock;
 use super::world::World;
@@ -15,7 +15,7 @@ use super::world::World;
 /// Time between two rounds of the leader's heartbeats, in us.
 const TICK_US: u64 = 100_000;
 /// Rounds without a leader before a replica campaigns.
-const PATIENCE_TICKS: std::ops::RangeInclusive<u64> = (2, 6).0..=(2, 6).1;
+const ELECTION_TIMEOUT_TICKS: std::ops::RangeInclusive<u64> = (2, 6).0..=(2, 6).1;
 /// Entries that are not acknowledged after this time are sent again.
 const RESEND_US: u64 = 1_500_000;
 /// Digests of the state are compared after so many entries each.
@@ -103,7 +103,7 @@ impl World {
 
     fn answers(&self, replica: usize, other: usize, term: u64) -> bool {
         let peer = &self.replicas[other];
-        let linked = other == replica || self.net.linked(Site::Replica(replica), Site::Replica(other));
+        let linked = other == replica || self.net.linked(Endpoint::Replica(replica), Endpoint::Replica(other));
         linked && peer.awake(self.now) && peer.voted <= term
     }
 
@@ -149,7 +149,7 @@ impl World {
                 self.raft.leaderless += 1;
                 if self.raft.leaderless > self.raft.patience {
                     self.elect(None);
-                    self.raft.patience = self.rng.range(*PATIENCE_TICKS.start(), *PATIENCE_TICKS.end());
+                    self.raft.patience = self.rng.range(*ELECTION_TIMEOUT_TICKS.start(), *ELECTION_TIMEOUT_TICKS.end());
                     self.raft.leaderless = 0;
                 }
             }
@@ -217,7 +217,7 @@ impl World {
                     && self.replicas[*at].received == last
                     && self.has_quorum(*at, term)
                     // A follower behind two others, none of which reaches it, would not win.
-                    && self.net.linked(Site::Replica(*at), Site::Replica(*at))
+                    && self.net.linked(Endpoint::Replica(*at), Endpoint::Replica(*at))
             })
             .collect();
         if fit.is_empty() {
@@ -434,7 +434,7 @@ impl World {
         }
         for waiter in waiters {
             let answer =
-                if self.rng.chance(500) { Answer::Unknown } else { Answer::NotLeader(self.replicas[at].leader) };
+                if self.rng.chance(500) { RpcResponse::Unknown } else { RpcResponse::NotLeader(self.replicas[at].leader) };
             self.answer(at, &waiter, answer);
         }
         for (_, conn) in leadership.conns {

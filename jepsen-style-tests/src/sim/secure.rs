@@ -10,12 +10,12 @@ use statemachine::people::ROOT;
 use statemachine::record::Role;
 use statemachine::{Cmd, Command, MachineKey, NodeId};
 
-use super::event::{Event, Site};
+use super::event::{Event, Endpoint};
 use super::fault::{Fault, Timed};
 use super::machine::Disk;
 use super::setup::Setup;
 use super::sometimes::{KEY_REFUSED, NAME_FREED, NAME_KEPT, ROLE_GAINED, ROLE_LOST, ROTATED};
-use super::users::Wish;
+use super::users::UserAction;
 use super::world::World;
 
 /// The person whose role changes. No job is hers.
@@ -51,8 +51,8 @@ struct Rotation {
 }
 
 impl Secure {
-    pub fn of(setup: &Setup, faults: &[Timed]) -> Self {
-        if !faults.iter().any(|timed| timed.fault.is_of_secure()) {
+    pub fn new(setup: &Setup, faults: &[Timed]) -> Self {
+        if !faults.iter().any(|timed| timed.fault.needs_secure_cluster()) {
             return Self::default();
         }
         let holder = |at: usize| KeyHolder {
@@ -85,11 +85,11 @@ impl World {
 
     /// An admin gives Olga this role, while her commands on the jobs of another user are under way.
     pub(super) fn give_role(&mut self, role: Role) {
-        self.wish_after(10_000, Wish::As(ROOT, Box::new(Command::SetPerson { name: OLGA.to_owned(), role })));
+        self.wish_after(10_000, UserAction::As(ROOT, Box::new(Command::SetPerson { name: OLGA.to_owned(), role })));
         let live: Vec<_> = self.audit.jobs.iter().filter(|(_, ended)| !**ended).map(|(job, _)| *job).collect();
         for _ in 0..TRIES.min(live.len()) {
             let (job, wait) = (self.rng.pick(&live), self.rng.tail(30_000));
-            self.wish_after(wait, Wish::As(OLGA, Box::new(Command::Requeue { job })));
+            self.wish_after(wait, UserAction::As(OLGA, Box::new(Command::Requeue { job })));
         }
     }
 
@@ -127,7 +127,7 @@ impl World {
         } else if ![MachineKey::NONE, *own].contains(&state.key_of(name))
             && let Some(node) = state.index.node_by_name.get(name).copied()
         {
-            self.wish_after(1, Wish::As(ROOT, Box::new(Command::ShutOut(ShutOut::Node(node)))));
+            self.wish_after(1, UserAction::As(ROOT, Box::new(Command::ShutOut(ShutOut::Node(node)))));
         }
     }
 
@@ -168,7 +168,7 @@ impl World {
     pub(super) fn rotate(&mut self) {
         let Some(mut rotation) = self.secure.rotation.take().filter(|_| self.healed_at.is_none()) else { return };
         let reaches_all = |leader: &usize| {
-            let answers = |at: usize| self.net.linked(Site::Replica(*leader), Site::Replica(at));
+            let answers = |at: usize| self.net.linked(Endpoint::Replica(*leader), Endpoint::Replica(at));
             (0..self.replicas.len()).all(|at| self.replicas[at].awake(self.now) && answers(at))
         };
         if let Some(leader) = self.lasting().filter(reaches_all) {

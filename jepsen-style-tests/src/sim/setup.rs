@@ -32,7 +32,7 @@ pub struct Setup {
 
 impl Setup {
     /// `seconds`: of the safety phase; `None` = 60, and 900 for every sixteenth seed, so that request ids grow old.
-    pub fn of(seed: u64, seconds: Option<u64>) -> Self {
+    pub fn from_seed(seed: u64, seconds: Option<u64>) -> Self {
         let mut rng = Rng::new(seed, 1);
         let long = rng.chance(60);
         let safety_ms = seconds.map_or(if long { 900_000 } else { 60_000 }, |seconds| seconds * 1_000);

@@ -25,7 +25,7 @@ pub struct Corpus {
 
 impl Corpus {
     pub fn setup(&self) -> Setup {
-        let setup = Setup::of(self.seed, Some(self.seconds));
+        let setup = Setup::from_seed(self.seed, Some(self.seconds));
         Setup { jobs: self.jobs, agents: self.agents, ..setup }
     }
 
@@ -47,7 +47,7 @@ impl Corpus {
 pub fn shrink(found: &Corpus, runs: usize) -> Corpus {
     let mut left = runs;
     let faults =
-        shrink::least(&found.faults, &mut left, |faults| Corpus { faults: faults.to_vec(), ..found.clone() }.fails());
+        shrink::minimize(&found.faults, &mut left, |faults| Corpus { faults: faults.to_vec(), ..found.clone() }.fails());
     shorten(Corpus { faults, ..found.clone() }, left)
 }
 

@@ -67,9 +67,9 @@ pub const REQUIRED: &[&str] = &[
 
 /// Counts by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sometimes(pub BTreeMap<String, u64>);
+pub struct Coverage(pub BTreeMap<String, u64>);
 
-impl Sometimes {
+impl Coverage {
     pub fn hit(&mut self, what: &str) {
         match self.0.get_mut(what) {
             Some(hits) => *hits += 1,

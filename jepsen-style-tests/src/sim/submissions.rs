@@ -4,7 +4,7 @@ use statemachine::command::{SetPriority, SubmitJob};
 use statemachine::domain::{Level, Topology};
 use statemachine::record::Array;
 use statemachine::selector::Selector;
-use statemachine::spec::{Body, JobSpec, Retry, Shape, Terms};
+use statemachine::spec::{Body, JobSpec, Retry, Shape, JobOptions};
 
 use super::agent::{AGENTS_PER_RACK, DEVICE, SLICE};
 use super::machine::Script;
@@ -83,14 +83,14 @@ pub fn draw_submission(rng: &mut Rng, setup: &Setup, n: usize) -> (SubmitJob, bo
     let is_open = nodes == 1 && !inside && rng.chance(80);
     let ranks_per_node = rng.pick(&[1, 1, 2]);
     let gpus_per_rank = if is_open { (setup.gpus as u16 + 2) / ranks_per_node } else { rng.pick(&[0, 1, 1, 1, 2]) };
-    let terms = Terms {
+    let terms = JobOptions {
         reservation: if inside { reservation } else { String::new() },
         array: (tasks > 0).then_some(array),
         doublings: if is_open { rng.pick(&[0, 0, 1]) } else { 0 },
         nice: rng.pick(&[0, 0, 0, 0, 0, 0, 5, -5]),
-        ..Terms::default()
+        ..JobOptions::default()
     };
-    let terms = (terms != Terms::default()).then(|| Box::new(terms));
+    let terms = (terms != JobOptions::default()).then(|| Box::new(terms));
     let mut spec = JobSpec {
         name: format!("job-{n}").into(),
         priority: if priority_class.is_empty() { rng.pick(&[0, 0, 0, 5]) } else { 0 },

@@ -1,10 +1,10 @@
 //! Troubles of GPUs that an agent finds by looking, not by an error of the driver. What follows from each is the agent's own code.
 
-use gpu_agent::agent::conditions::Conditions;
+use gpu_agent::agent::conditions::GpuMonitor;
 use gpu_agent::agent::health;
 use gpu_agent::discovery::BackendError;
 use gpu_agent::discovery::vitals::{Reading, Vitals};
-use gpu_agent::discovery::xid::Step;
+use gpu_agent::discovery::xid::Remedy;
 use proto::v1;
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +16,7 @@ const LOOKS: usize = 10;
 /// One for each command of a simulated machine's socket that is a fault without an XID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Trouble {
+pub enum GpuCondition {
     Ecc,
     Remap,
     Worn,
@@ -29,7 +29,7 @@ pub enum Trouble {
     Hang,
 }
 
-impl Trouble {
+impl GpuCondition {
     pub const ALL: [Self; 10] = [
         Self::Ecc,
         Self::Remap,
@@ -48,34 +48,34 @@ impl Trouble {
         let uuid = &gpus[slot].uuid;
         let sound = Vitals { nvlinks: 12, ..Vitals::default() };
         let read = |vitals| Ok(vec![Reading { gpu_uuid: uuid.clone(), slot: slot as u32, vitals }]);
-        let conditions = Conditions::default();
-        conditions.see(read(sound));
+        let conditions = GpuMonitor::default();
+        conditions.observe(read(sound));
         for _ in 0..LOOKS {
-            conditions.see(match self {
+            conditions.observe(match self {
                 Self::Ecc => read(Vitals { memory_errors: 1, ..sound }),
                 Self::Remap => read(Vitals { remap_pending: true, ..sound }),
                 Self::Worn => read(Vitals { remap_failed: true, ..sound }),
                 Self::Slow => read(Vitals { too_hot: true, ..sound }),
                 Self::Links => read(Vitals { nvlinks: 10, ..sound }),
                 Self::Fabric => read(Vitals { off_fabric: true, ..sound }),
-                Self::Asks => read(Vitals { asks: Some(Step::Reset), ..sound }),
+                Self::Asks => read(Vitals { asks: Some(Remedy::Reset), ..sound }),
                 Self::Hang => Err(BackendError::Unresponsive { call: "condition of the GPUs", seconds: 30 }),
-                Self::Weak => return health::failed(gpus, uuid, "it failed its test").into_iter().collect(),
+                Self::Weak => return health::from_failed_test(gpus, uuid, "it failed its test").into_iter().collect(),
                 Self::Dirty => {
                     let left = || format!("{}: 900 MiB are in use", health::DIRTY);
-                    return health::of_machine(gpus, |gpu| (gpu.uuid == *uuid).then(left));
+                    return health::from_node_state(gpus, |gpu| (gpu.uuid == *uuid).then(left));
                 }
             });
         }
-        let mut facts: Vec<_> = conditions.faults().iter().filter_map(health::fact).collect();
-        facts.extend(health::of_machine(gpus, |gpu| conditions.why(&gpu.uuid)));
+        let mut facts: Vec<_> = conditions.take_faults().iter().filter_map(health::from_event).collect();
+        facts.extend(health::from_node_state(gpus, |gpu| conditions.unavailable_reason(&gpu.uuid)));
         facts
     }
 }
 
 impl World {
     /// Whether the agent had anything to tell.
-    pub(super) fn trouble_gpu(&mut self, agent: usize, slot: u64, trouble: Trouble) -> bool {
+    pub(super) fn trouble_gpu(&mut self, agent: usize, slot: u64, trouble: GpuCondition) -> bool {
         let (gpus, slot) = (self.facts(agent).gpus, slot as usize % self.setup.gpus);
         if gpus[slot].health != "OK" {
             return false;
@@ -87,8 +87,8 @@ impl World {
     }
 
     /// A fault ends by an operator's word. The agent itself tells of the end of what passes, on all of its GPUs.
-    pub(super) fn end_trouble(&mut self, agent: usize, slot: u64, trouble: Trouble) {
-        if matches!(trouble, Trouble::Ecc | Trouble::Worn | Trouble::Weak) {
+    pub(super) fn end_trouble(&mut self, agent: usize, slot: u64, trouble: GpuCondition) {
+        if matches!(trouble, GpuCondition::Ecc | GpuCondition::Worn | GpuCondition::Weak) {
             "OK".clone_into(&mut self.machines[agent].gpu_health[slot as usize % self.setup.gpus]);
             self.judge_gpu(agent, slot, None);
             return;
@@ -99,7 +99,7 @@ impl World {
                 gpu.reason.clone_from(reason);
             }
         }
-        self.report_health(agent, health::of_machine(&gpus, |_| None));
+        self.report_health(agent, health::from_node_state(&gpus, |_| None));
     }
 }
 
@@ -110,10 +110,10 @@ mod tests {
     #[test]
     fn each_trouble_takes_its_gpu_out_and_a_hanging_driver_all() {
         let gpu = |uuid: &str| v1::GpuFacts { uuid: uuid.into(), health: "OK".into(), ..Default::default() };
-        for trouble in Trouble::ALL {
+        for trouble in GpuCondition::ALL {
             let facts = trouble.facts(&[gpu("GPU-a"), gpu("GPU-b")], 1);
             let out: Vec<u32> = facts.iter().filter(|fact| fact.health != "OK").map(|fact| fact.slot).collect();
-            assert_eq!(out, if trouble == Trouble::Hang { &[0, 1][..] } else { &[1] }, "{trouble:?}");
+            assert_eq!(out, if trouble == GpuCondition::Hang { &[0, 1][..] } else { &[1] }, "{trouble:?}");
         }
     }
 }

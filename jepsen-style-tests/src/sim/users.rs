@@ -5,24 +5,24 @@ use std::sync::Arc;
 
 use proto::retry::{Action, Event as Tried, Retry};
 use raft_node::api::words::parse_gpu_uuid;
-use statemachine::command::{Code, CreateReservation, Machines, NewNeeds, Outcome, Reply, SubmitJob, UpdateJob};
+use statemachine::command::{Code, CreateReservation, Machines, RequirementsUpdate, Outcome, Reply, SubmitJob, UpdateJob};
 use statemachine::record::{PartState, StoredReply};
 use statemachine::spec::{After, AfterKind};
 use statemachine::{Command, GpuUuid, JobId, NodeId, RequestId, SessionId, State};
 
-use super::event::{Answer, Event, Rpc, Site};
+use super::event::{RpcResponse, Event, Rpc, Endpoint};
 use super::net::EPOCH_MS;
 use super::random::Rng;
 use super::submissions::{PREEMPTIBLE, URGENT, WINDOWS, draw_submission, priority_of, window_name};
 use super::world::World;
 
-const CALL_MS: u64 = 15_000;
-const TRY_MS: u64 = 5_000;
+const CALL_TIMEOUT_MS: u64 = 15_000;
+const TRY_TIMEOUT_MS: u64 = 5_000;
 const LOCKERS: usize = 3;
 
 /// What a user wants at some time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum UserAction {
     Submit(usize),
     /// The same id and body once more, long after.
     Again(usize),
@@ -44,13 +44,13 @@ pub enum Wish {
     Unlock(usize),
 }
 
-impl Wish {
+impl UserAction {
     pub fn number(&self) -> u64 {
         match self {
-            Wish::Submit(n) | Wish::Again(n) | Wish::OtherBody(n) | Wish::Cancel(n) | Wish::Requeue(n) => *n as u64,
-            Wish::Hold(n) | Wish::Release(n) | Wish::Update(n) | Wish::Read(n) => *n as u64,
-            Wish::OpenSession(n) | Wish::Acquire(n) | Wish::KeepAlive(n) | Wish::Unlock(n) => *n as u64,
-            Wish::Operate(_) | Wish::As(..) => 0,
+            UserAction::Submit(n) | UserAction::Again(n) | UserAction::OtherBody(n) | UserAction::Cancel(n) | UserAction::Requeue(n) => *n as u64,
+            UserAction::Hold(n) | UserAction::Release(n) | UserAction::Update(n) | UserAction::Read(n) => *n as u64,
+            UserAction::OpenSession(n) | UserAction::Acquire(n) | UserAction::KeepAlive(n) | UserAction::Unlock(n) => *n as u64,
+            UserAction::Operate(_) | UserAction::As(..) => 0,
         }
     }
 }
@@ -59,7 +59,7 @@ impl Wish {
 #[derive(Clone, Debug)]
 pub enum Owner {
     Agent { agent: usize, life: u64 },
-    User { wish: Wish, floor: u64 },
+    User { wish: UserAction, floor: u64 },
 }
 
 pub struct Call {
@@ -130,10 +130,10 @@ impl World {
         }
     }
 
-    fn send_request(&mut self, replica: usize, from: Site, call: u64, attempt: u32, rpc: Arc<Rpc>) {
+    fn send_request(&mut self, replica: usize, from: Endpoint, call: u64, attempt: u32, rpc: Arc<Rpc>) {
         if !self.replicas[replica].up {
             let way = self.net.way(&mut self.rng);
-            return self.after(way, Event::Reply { to: from, call, attempt, answer: Answer::Unreachable });
+            return self.after(way, Event::Reply { to: from, call, attempt, answer: RpcResponse::Unreachable });
         }
         let twice = self.net.duplicate_permille > 0 && self.rng.chance(self.net.duplicate_permille);
         if twice {
@@ -171,19 +171,19 @@ impl World {
         }
     }
 
-    pub fn replied(&mut self, id: u64, attempt: u32, answer: Answer) {
+    pub fn replied(&mut self, id: u64, attempt: u32, answer: RpcResponse) {
         let Some(call) = self.calls.get_mut(&id).filter(|call| call.attempt == attempt) else { return };
         // Whatever comes of it, the timeout of this try is over.
         call.attempt += 1;
         match answer {
-            Answer::NotLeader(hint) => self.drive(id, Tried::NotLeader(hint.map(|at| at.to_string()))),
-            Answer::Unknown => self.drive(id, Tried::Lost),
-            Answer::Unreachable => self.drive(id, Tried::Unreachable),
+            RpcResponse::NotLeader(hint) => self.drive(id, Tried::NotLeader(hint.map(|at| at.to_string()))),
+            RpcResponse::Unknown => self.drive(id, Tried::Lost),
+            RpcResponse::Unreachable => self.drive(id, Tried::Unreachable),
             answer => self.call_over(id, Some(answer)),
         }
     }
 
-    fn call_over(&mut self, id: u64, answer: Option<Answer>) {
+    fn call_over(&mut self, id: u64, answer: Option<RpcResponse>) {
         let Some(call) = self.calls.remove(&id) else { return };
         match call.owner {
             Owner::Agent { agent, life } => self.agent_answered(agent, life, &call.rpc, answer),
@@ -206,16 +206,16 @@ impl World {
             self.draw_job(&mut rng, n, at_ms);
         }
         for (at_ms, priority) in [(350, PREEMPTIBLE), (400, URGENT)] {
-            self.at_ms(at_ms, Wish::Operate(Box::new(Command::SetPriority(priority_of(priority)))));
+            self.at_ms(at_ms, UserAction::Operate(Box::new(Command::SetPriority(priority_of(priority)))));
         }
         for nth in 0..WINDOWS {
             let at_ms = rng.range(300, until);
             let create = self.draw_window(&mut rng, nth, at_ms);
-            self.at_ms(at_ms, Wish::Operate(Box::new(Command::CreateReservation(Box::new(create)))));
+            self.at_ms(at_ms, UserAction::Operate(Box::new(Command::CreateReservation(Box::new(create)))));
         }
         for locker in 0..LOCKERS {
             self.users.sessions.push(None);
-            self.at_ms(rng.range(300, 3_000), Wish::OpenSession(locker));
+            self.at_ms(rng.range(300, 3_000), UserAction::OpenSession(locker));
         }
     }
 
@@ -248,49 +248,49 @@ impl World {
             gives_up: !endless && rng.chance(200),
             cancel_request: None,
         });
-        self.at_ms(at_ms, Wish::Submit(n));
+        self.at_ms(at_ms, UserAction::Submit(n));
         let soon = at_ms + rng.range(5, 12_000);
         if (endless && !limited) || rng.chance(150) {
-            self.at_ms(soon, Wish::Cancel(n));
+            self.at_ms(soon, UserAction::Cancel(n));
         }
         if rng.chance(150) {
             let late = if rng.chance(500) { rng.range(50, 20_000) } else { rng.range(350_000, 800_000) };
-            self.at_ms(at_ms + late, Wish::Again(n));
+            self.at_ms(at_ms + late, UserAction::Again(n));
         }
         if rng.chance(60) {
-            self.at_ms(soon, Wish::OtherBody(n));
+            self.at_ms(soon, UserAction::OtherBody(n));
         }
         if rng.chance(60) {
-            self.at_ms(soon, Wish::Requeue(n));
+            self.at_ms(soon, UserAction::Requeue(n));
         }
         if rng.chance(40) || is_array && n % 4 == 1 {
-            self.at_ms(soon, Wish::Hold(n));
-            self.at_ms(soon + rng.range(500, 9_000), Wish::Release(n));
+            self.at_ms(soon, UserAction::Hold(n));
+            self.at_ms(soon + rng.range(500, 9_000), UserAction::Release(n));
         }
         if rng.chance(300) {
-            self.at_ms(soon, Wish::Read(n));
+            self.at_ms(soon, UserAction::Read(n));
         }
         if rng.chance(60) || is_array && n % 4 != 1 {
-            self.at_ms(soon, Wish::Update(n));
+            self.at_ms(soon, UserAction::Update(n));
         }
     }
 
-    pub fn at_ms(&mut self, ms: u64, wish: Wish) {
+    pub fn at_ms(&mut self, ms: u64, wish: UserAction) {
         self.queue.push(ms * 1_000, Event::User(wish));
     }
 
-    pub fn wish_after(&mut self, us: u64, wish: Wish) {
+    pub fn wish_after(&mut self, us: u64, wish: UserAction) {
         self.after(us, Event::User(wish));
     }
 
-    pub fn user(&mut self, wish: Wish) {
+    pub fn user(&mut self, wish: UserAction) {
         let (request, command) = match &wish {
-            Wish::Submit(n) | Wish::Again(n) => {
+            UserAction::Submit(n) | UserAction::Again(n) => {
                 // Two of three arrays wait, task by task, for those of an older one.
                 let is_new = !self.users.jobs[*n].asked;
                 let older = if is_new && n % 3 > 0 { self.users.array_before(*n) } else { None };
                 let job = &mut self.users.jobs[*n];
-                if matches!(wish, Wish::Again(_)) && is_new {
+                if matches!(wish, UserAction::Again(_)) && is_new {
                     return;
                 }
                 if let Some((parent, ranges)) = older {
@@ -306,7 +306,7 @@ impl World {
                 let command = Command::SubmitJob(Box::new(job.command.clone()));
                 (job.request, command)
             }
-            Wish::OtherBody(n) => {
+            UserAction::OtherBody(n) => {
                 let job = &self.users.jobs[*n];
                 let mut other = job.command.clone();
                 other.body.argv.push("other".to_owned());
@@ -316,7 +316,7 @@ impl World {
                 }
                 (job.request, Command::SubmitJob(Box::new(other)))
             }
-            Wish::Cancel(n) => {
+            UserAction::Cancel(n) => {
                 let Some(job) = self.users.jobs[*n].job else {
                     // The submission has no answer yet, so its job's number is not known.
                     if !self.users.jobs[*n].gives_up {
@@ -328,35 +328,35 @@ impl World {
                 let request = *self.users.jobs[*n].cancel_request.get_or_insert(fresh);
                 (request, Command::Cancel { job })
             }
-            Wish::Requeue(n) | Wish::Hold(n) | Wish::Release(n) | Wish::Update(n) => {
+            UserAction::Requeue(n) | UserAction::Hold(n) | UserAction::Release(n) | UserAction::Update(n) => {
                 let Some(job) = self.users.jobs[*n].job else {
-                    if matches!(wish, Wish::Release(_)) && !self.users.jobs[*n].gives_up {
+                    if matches!(wish, UserAction::Release(_)) && !self.users.jobs[*n].gives_up {
                         self.wish_after(700_000, wish);
                     }
                     return;
                 };
                 let is_array = self.users.jobs[*n].command.spec.array().is_some();
                 let command = match wish {
-                    Wish::Requeue(_) => Command::Requeue { job },
-                    Wish::Hold(n) | Wish::Release(n) if is_array && n % 2 == 1 => {
-                        Command::HoldTasks { array: job, ranges: vec![(7, 8)], held: matches!(wish, Wish::Hold(_)) }
+                    UserAction::Requeue(_) => Command::Requeue { job },
+                    UserAction::Hold(n) | UserAction::Release(n) if is_array && n % 2 == 1 => {
+                        Command::HoldTasks { array: job, ranges: vec![(7, 8)], held: matches!(wish, UserAction::Hold(_)) }
                     }
-                    Wish::Update(n) if is_array && n % 4 == 3 => Command::UpdateJob(UpdateJob {
+                    UserAction::Update(n) if is_array && n % 4 == 3 => Command::UpdateJob(UpdateJob {
                         job,
                         array_limit: Some(1 + n as u32 / 4 % 2),
                         ..UpdateJob::default()
                     }),
-                    Wish::Hold(_) => Command::Hold { job },
-                    Wish::Update(n) if is_array && n % 2 == 0 => {
+                    UserAction::Hold(_) => Command::Hold { job },
+                    UserAction::Update(n) if is_array && n % 2 == 0 => {
                         Command::CancelTasks { array: job, ranges: vec![(7, 8)] }
                     }
                     // Any machine has so much.
-                    Wish::Update(n) if n % 3 == 0 => {
-                        let needs = Some(Box::new(NewNeeds { mem_mib_per_rank: Some(64), ..NewNeeds::default() }));
+                    UserAction::Update(n) if n % 3 == 0 => {
+                        let needs = Some(Box::new(RequirementsUpdate { mem_mib_per_rank: Some(64), ..RequirementsUpdate::default() }));
                         Command::UpdateJob(UpdateJob { job, needs, ..UpdateJob::default() })
                     }
                     // Never none: some jobs end by it alone.
-                    Wish::Update(n) => {
+                    UserAction::Update(n) => {
                         let limit_ms = Some(1_000 + n as u64 % 12 * 1_000);
                         Command::UpdateJob(UpdateJob { job, limit_ms, ..UpdateJob::default() })
                     }
@@ -364,37 +364,37 @@ impl World {
                 };
                 (self.fresh_request(), command)
             }
-            Wish::Read(n) => {
+            UserAction::Read(n) => {
                 let Some(job) = self.users.jobs[*n].job else { return };
                 let owner = Owner::User { wish, floor: self.users.acknowledged };
-                return self.call(owner, Rpc::Read { job }, CALL_MS, TRY_MS);
+                return self.call(owner, Rpc::Read { job }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
             }
-            Wish::Operate(command) | Wish::As(_, command) => (self.fresh_request(), (**command).clone()),
-            Wish::OpenSession(n) => {
+            UserAction::Operate(command) | UserAction::As(_, command) => (self.fresh_request(), (**command).clone()),
+            UserAction::OpenSession(n) => {
                 if self.users.lockers_stop {
                     return;
                 }
                 let command = Command::OpenSession { owner: format!("locker {n}"), ttl_ms: 4_000 };
                 (self.fresh_request(), command)
             }
-            Wish::Acquire(n) | Wish::Unlock(n) => {
+            UserAction::Acquire(n) | UserAction::Unlock(n) => {
                 let Some(session) = self.users.sessions[*n] else { return };
                 let name = "lock".to_owned();
                 let command = match wish {
-                    Wish::Acquire(_) => Command::Acquire { session, name },
+                    UserAction::Acquire(_) => Command::Acquire { session, name },
                     _ => Command::Unlock { session, name },
                 };
                 (self.fresh_request(), command)
             }
-            Wish::KeepAlive(n) => {
+            UserAction::KeepAlive(n) => {
                 let Some(session) = self.users.sessions[*n] else { return };
                 let owner = Owner::User { wish, floor: 0 };
-                return self.call(owner, Rpc::KeepAlive { session }, CALL_MS, TRY_MS);
+                return self.call(owner, Rpc::KeepAlive { session }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
             }
         };
-        let actor = if let Wish::As(name, _) = wish { name } else { "user" }.to_owned();
+        let actor = if let UserAction::As(name, _) = wish { name } else { "user" }.to_owned();
         let owner = Owner::User { wish, floor: self.users.acknowledged };
-        self.call(owner, Rpc::Propose { request, actor, command }, CALL_MS, TRY_MS);
+        self.call(owner, Rpc::Propose { request, actor, command }, CALL_TIMEOUT_MS, TRY_TIMEOUT_MS);
     }
 
     fn fresh_request(&mut self) -> RequestId {
@@ -402,34 +402,34 @@ impl World {
         request_id(&mut self.rng, now_ms)
     }
 
-    fn user_answered(&mut self, wish: Wish, floor: u64, answer: Option<Answer>) {
-        if let Some(Answer::Outcome(_, revision)) = &answer {
+    fn user_answered(&mut self, wish: UserAction, floor: u64, answer: Option<RpcResponse>) {
+        if let Some(RpcResponse::Outcome(_, revision)) = &answer {
             self.users.acknowledged = self.users.acknowledged.max(*revision);
         }
         match (wish, answer) {
-            (Wish::Submit(n), None) if self.users.jobs[n].gives_up => {}
-            (wish @ (Wish::Submit(_) | Wish::Cancel(_) | Wish::Release(_) | Wish::Operate(_)), None) => {
+            (UserAction::Submit(n), None) if self.users.jobs[n].gives_up => {}
+            (wish @ (UserAction::Submit(_) | UserAction::Cancel(_) | UserAction::Release(_) | UserAction::Operate(_)), None) => {
                 self.wish_after(300_000, wish);
             }
             // The leader's wall clock is wrong: users try again until an operator has set it right.
-            (wish, Some(Answer::Outcome(Outcome::Rejected(no), _))) if no.code == Code::RequestFromFuture => {
+            (wish, Some(RpcResponse::Outcome(Outcome::Rejected(no), _))) if no.code == Code::RequestFromFuture => {
                 self.sometimes.hit("a request id was refused as from the future");
-                if let Wish::Cancel(n) = wish {
+                if let UserAction::Cancel(n) = wish {
                     self.users.jobs[n].cancel_request = None;
                 }
-                if !matches!(wish, Wish::Again(_) | Wish::OtherBody(_)) {
+                if !matches!(wish, UserAction::Again(_) | UserAction::OtherBody(_)) {
                     self.wish_after(1_000_000, wish);
                 }
             }
-            (Wish::Submit(n) | Wish::Again(n), Some(Answer::Outcome(outcome, _))) => self.submitted(n, outcome),
-            (Wish::OtherBody(n), Some(Answer::Outcome(outcome, _))) => {
+            (UserAction::Submit(n) | UserAction::Again(n), Some(RpcResponse::Outcome(outcome, _))) => self.submitted(n, outcome),
+            (UserAction::OtherBody(n), Some(RpcResponse::Outcome(outcome, _))) => {
                 let accepted = !matches!(outcome, Outcome::Rejected(_));
                 if accepted {
                     let text = format!("request {n} was answered with {outcome:?} for another body");
                     self.violate("request_once", text);
                 }
             }
-            (Wish::Read(n), Some(Answer::Seen { revision, found })) => {
+            (UserAction::Read(n), Some(RpcResponse::Seen { revision, found })) => {
                 if revision < floor {
                     let text = format!("a read saw revision {revision} after {floor} was acknowledged");
                     self.violate("clients_linearizable", text);
@@ -440,15 +440,15 @@ impl World {
                     );
                 }
             }
-            (Wish::OpenSession(n), answer) => self.session_opened(n, answer),
-            (Wish::KeepAlive(n), answer) => self.session_kept(n, answer),
-            (Wish::Acquire(n), _) => {
+            (UserAction::OpenSession(n), answer) => self.session_opened(n, answer),
+            (UserAction::KeepAlive(n), answer) => self.session_kept(n, answer),
+            (UserAction::Acquire(n), _) => {
                 let wait = self.rng.range(200_000, 6_000_000);
-                self.wish_after(wait, Wish::Unlock(n));
+                self.wish_after(wait, UserAction::Unlock(n));
             }
-            (Wish::Unlock(n), _) => {
+            (UserAction::Unlock(n), _) => {
                 let wait = self.rng.range(100_000, 2_000_000);
-                self.wish_after(wait, Wish::Acquire(n));
+                self.wish_after(wait, UserAction::Acquire(n));
             }
             _ => {}
         }
@@ -466,7 +466,7 @@ impl World {
                 self.sometimes.hit("a request id was refused as too old");
                 if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
                     self.users.jobs[n].request = self.fresh_request();
-                    self.wish_after(500_000, Wish::Submit(n));
+                    self.wish_after(500_000, UserAction::Submit(n));
                 }
             }
             // Its window may be yet to come, as long as operators make some.
@@ -474,7 +474,7 @@ impl World {
                 if self.healed_at.is_some() {
                     self.users.jobs[n].gives_up = true;
                 } else if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
-                    self.wish_after(2_000_000, Wish::Submit(n));
+                    self.wish_after(2_000_000, UserAction::Submit(n));
                 }
             }
             // It was refused or lost for so long that the array whose tasks it follows has left memory.
@@ -484,34 +484,34 @@ impl World {
             // No machine with its device has joined yet.
             Outcome::Rejected(no) if no.code == Code::NotFound => {
                 if self.users.jobs[n].job.is_none() && !self.users.jobs[n].gives_up {
-                    self.wish_after(2_000_000, Wish::Submit(n));
+                    self.wish_after(2_000_000, UserAction::Submit(n));
                 }
             }
             other => self.violate("request_once", format!("submission {n} was answered with {other:?}")),
         }
     }
 
-    fn session_opened(&mut self, n: usize, answer: Option<Answer>) {
-        if let Some(Answer::Outcome(Outcome::Done(Reply::Stored(StoredReply::Session(session))), _)) = answer {
+    fn session_opened(&mut self, n: usize, answer: Option<RpcResponse>) {
+        if let Some(RpcResponse::Outcome(Outcome::Done(Reply::Stored(StoredReply::Session(session))), _)) = answer {
             self.users.sessions[n] = Some(session);
-            self.wish_after(50_000, Wish::Acquire(n));
-            self.wish_after(1_200_000, Wish::KeepAlive(n));
+            self.wish_after(50_000, UserAction::Acquire(n));
+            self.wish_after(1_200_000, UserAction::KeepAlive(n));
         } else {
-            self.wish_after(1_000_000, Wish::OpenSession(n));
+            self.wish_after(1_000_000, UserAction::OpenSession(n));
         }
     }
 
     /// Alive, or begun anew; now and then a user is silent for longer than its session lives.
-    fn session_kept(&mut self, n: usize, answer: Option<Answer>) {
+    fn session_kept(&mut self, n: usize, answer: Option<RpcResponse>) {
         if self.users.lockers_stop {
             return;
         }
-        if matches!(answer, Some(Answer::Alive(false))) {
+        if matches!(answer, Some(RpcResponse::Alive(false))) {
             self.users.sessions[n] = None;
-            return self.wish_after(100_000, Wish::OpenSession(n));
+            return self.wish_after(100_000, UserAction::OpenSession(n));
         }
         let wait = if self.rng.chance(80) { 6_000_000 } else { 1_200_000 };
-        self.wish_after(wait, Wish::KeepAlive(n));
+        self.wish_after(wait, UserAction::KeepAlive(n));
     }
 
     /// Operators clean up after the faults: nodes go back in, jobs that were held with their machines go on. For parts whose
@@ -536,7 +536,7 @@ impl World {
         commands.extend(self.found_dead(state));
         commands.extend(ended_windows(state));
         for command in commands {
-            self.wish_after(1_000, Wish::Operate(Box::new(command)));
+            self.wish_after(1_000, UserAction::Operate(Box::new(command)));
         }
     }
 
@@ -579,10 +579,10 @@ fn ended_windows(state: &State) -> Vec<Command> {
     windows.chain(jobs.map(|(id, _)| Command::Cancel { job: *id })).collect()
 }
 
-fn site_of(owner: &Owner) -> Site {
+fn site_of(owner: &Owner) -> Endpoint {
     match owner {
-        Owner::Agent { agent, .. } => Site::Agent(*agent),
-        Owner::User { wish, .. } => Site::User((wish.number() % 3) as usize),
+        Owner::Agent { agent, .. } => Endpoint::Agent(*agent),
+        Owner::User { wish, .. } => Endpoint::User((wish.number() % 3) as usize),
     }
 }
 

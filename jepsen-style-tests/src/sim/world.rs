@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use scheduling::plan::Cache;
-use scheduling::tables::Tables;
+use scheduling::tables::BandwidthCache;
 use statemachine::State;
 use statemachine::settings::{Planning, Settings};
 
 use super::audit::Audit;
 use super::checkpoints::Checkpoints;
-use super::event::{Event, Queue, Site};
+use super::event::{Event, Queue, Endpoint};
 use super::fault::Timed;
 use super::machine::SimMachine;
 use super::net::{Clock, Net};
@@ -19,7 +19,7 @@ use super::raft::{Raft, Replica};
 use super::random::Rng;
 use super::secure::Secure;
 use super::setup::Setup;
-use super::sometimes::Sometimes;
+use super::sometimes::Coverage;
 use super::trace::Trace;
 use super::users::{Call, Users};
 
@@ -30,7 +30,7 @@ const LEADER_US: u64 = 5_000_000;
 /// How long a job runs at least before it makes room for another one's turn, in ms of cluster time.
 pub(super) const TURN_RUN_MS: u64 = 2_000;
 /// A run with more events than this is in a loop.
-const EVENTS: u64 = 60_000_000;
+const MAX_EVENTS: u64 = 60_000_000;
 
 /// An invariant that was broken.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub struct Failure {
 }
 
 /// What links carry follows from the class of a machine: the seeds of one process share it.
-static TABLES: LazyLock<Tables> = LazyLock::new(Tables::default);
+static TABLES: LazyLock<BandwidthCache> = LazyLock::new(BandwidthCache::default);
 
 pub struct World {
     pub setup: Setup,
@@ -59,7 +59,7 @@ pub struct World {
     pub audit: Audit,
     pub checkpoints: Checkpoints,
     pub secure: Secure,
-    pub sometimes: Sometimes,
+    pub sometimes: Coverage,
     pub trace: Trace,
     /// Faults that took effect, by kind.
     pub took: BTreeMap<&'static str, u64>,
@@ -92,7 +92,7 @@ impl World {
             (0..setup.replicas).map(|_| Replica::new(state.clone(), Clock::new(&mut rng, setup.drift_ppm))).collect();
         let machines = (0..setup.agents).map(|at| machine(at, &setup, &mut rng)).collect();
         let net = Net { way_us: setup.way_us, ..Net::default() };
-        let secure = Secure::of(&setup, faults);
+        let secure = Secure::new(&setup, faults);
         let mut world = Self {
             setup,
             rng,
@@ -107,7 +107,7 @@ impl World {
             audit: Audit::default(),
             checkpoints: Checkpoints::default(),
             secure,
-            sometimes: Sometimes::default(),
+            sometimes: Coverage::default(),
             trace,
             took: BTreeMap::new(),
             failure: None,
@@ -137,7 +137,7 @@ impl World {
             let Some((at, event)) = self.queue.pop() else { break };
             self.now = self.now.max(at);
             self.events += 1;
-            if self.events > EVENTS {
+            if self.events > MAX_EVENTS {
                 return self.violate("liveness", "the run does not come to an end".into());
             }
             if self.healed_at.is_none() && self.now >= self.setup.safety_ms * 1_000 {
@@ -159,8 +159,8 @@ impl World {
     fn deferred_until(&self, event: &Event) -> Option<u64> {
         let asleep = event.machine().map_or(0, |agent| self.machines[agent].asleep_until);
         let paused = match event.site() {
-            Some(Site::Replica(at)) => self.replicas[at].paused_until,
-            Some(Site::Agent(at)) => self.machines[at].agent_paused_until,
+            Some(Endpoint::Replica(at)) => self.replicas[at].paused_until,
+            Some(Endpoint::Agent(at)) => self.machines[at].agent_paused_until,
             _ => 0,
         };
         // A process that was paused goes on when the faults are over, and does at once what was due.

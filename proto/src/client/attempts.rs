@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tonic::{Code, Response, Status};
-use trust::{AccessToken, Role, is_lasting};
+use trust::{AccessToken, Role, is_permanent_error};
 
 use super::{Client, Transport, has_met, never_connected};
 use crate::error::{Error, Failure};
@@ -12,9 +12,9 @@ use crate::reason;
 use crate::retry::{Action, Event, Retry};
 
 /// A call without an answer for this long is reported through `on_silence`.
-const SPEAKS_UP: Duration = Duration::from_secs(2);
+const SILENCE_NOTICE_DELAY: Duration = Duration::from_secs(2);
 /// An attempt without an answer for this long marks its address as silent.
-const SILENCE: Duration = Duration::from_millis(500);
+const SILENCE_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// A call that is not answered yet.
 pub struct Attempts<'a> {
@@ -113,7 +113,7 @@ impl<'a> Attempts<'a> {
         tokio::select! {
             biased;
             answer = &mut answer => answer,
-            () = tokio::time::sleep(SPEAKS_UP.saturating_sub(self.heard.elapsed())), if self.on_silence.is_some() => {
+            () = tokio::time::sleep(SILENCE_NOTICE_DELAY.saturating_sub(self.heard.elapsed())), if self.on_silence.is_some() => {
                 if let Some(tell) = self.on_silence.take() {
                     tell(addr, self.client.patience.call.saturating_sub(self.began.elapsed()));
                 }
@@ -168,7 +168,7 @@ impl<'a> Attempts<'a> {
         {
             return Ok(event);
         }
-        if matches!(next, Event::Lost | Event::Unreachable) && asked.elapsed() >= SILENCE {
+        if matches!(next, Event::Lost | Event::Unreachable) && asked.elapsed() >= SILENCE_THRESHOLD {
             self.client.known().silent.insert(addr.to_owned(), Instant::now());
         }
         self.note_no_leader(addr, &next);
@@ -270,7 +270,7 @@ pub fn classify(failure: &Failure) -> Option<Event> {
     if name == reason::LOGIN_NEEDED.name {
         return Some(Event::Unknown);
     }
-    if name == reason::TLS_NEEDED.name || name.is_empty() && is_lasting(&failure.message) {
+    if name == reason::TLS_NEEDED.name || name.is_empty() && is_permanent_error(&failure.message) {
         return Some(Event::Barred);
     }
     if let (Code::ResourceExhausted, Some(after)) = (failure.code, failure.retry_after) {

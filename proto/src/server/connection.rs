@@ -10,7 +10,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Sleep;
 use tonic::transport::server::Connected;
 use trust::accounts::Owner;
-use trust::{Accepted, Met};
+use trust::{Accepted, PeerInfo};
 
 /// The length of the HTTP/2 preface, for which hyper waits without a timeout. After it, keep-alive pings or the header
 /// timeout of HTTP/1 apply.
@@ -28,7 +28,7 @@ pub struct Connection {
 /// The request extension that [`admit`](super::admit) reads.
 #[derive(Clone)]
 pub struct ConnectionInfo {
-    pub(super) met: Met,
+    pub(super) met: PeerInfo,
     pub(super) denied: Option<Owner>,
 }
 

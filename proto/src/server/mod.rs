@@ -36,8 +36,8 @@ pub fn builder(interval: Duration, timeout: Duration) -> Server {
         .http2_keepalive_timeout(Some(timeout))
 }
 
-/// Refuses the request of an account that is not allowed, and gives any other its [`trust::Met`]. Requests from within
-/// the process pass unchanged.
+/// Refuses the request of an account that is not allowed, and gives any other its [`trust::PeerInfo`]. Requests from
+/// within the process pass unchanged.
 pub fn admit(request: &mut Extensions) -> Result<(), AccountDenied> {
     if let Some(owner) = request.get::<ConnectionInfo>().and_then(|info| info.denied) {
         return Err(AccountDenied(owner));

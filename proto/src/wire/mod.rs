@@ -26,7 +26,7 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Calls on one connection. At the server's limit, new calls would wait behind streams that never end, such as those of
 /// agents that a follower relays.
-const CALLS_PER_CONNECTION: usize = crate::server::MAX_STREAMS as usize / 2;
+const MAX_CALLS_PER_CONNECTION: usize = crate::server::MAX_STREAMS as usize / 2;
 
 /// The body of a response.
 pub type Received = Body;
@@ -48,7 +48,7 @@ impl Shared {
     /// creates that channel, and a later one replaces it if its task is gone.
     fn channel(&self) -> Arc<transport::Channel> {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        while let Some(at) = channels.iter().position(|channel| Arc::strong_count(channel) <= CALLS_PER_CONNECTION) {
+        while let Some(at) = channels.iter().position(|channel| Arc::strong_count(channel) <= MAX_CALLS_PER_CONNECTION) {
             if !matches!((*channels[at]).clone().ready().now_or_never(), Some(Err(_))) {
                 return channels[at].clone();
             }

@@ -25,7 +25,7 @@ use super::*;
 use crate::client::{classify, never_connected};
 use crate::retry::Event;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Call = (Request<RecvStream>, SendResponse<Bytes>);
 
@@ -57,7 +57,7 @@ impl Served {
     }
 
     async fn next(&mut self) -> Call {
-        tokio::time::timeout(PATIENCE, self.calls.recv()).await.expect("a call comes").expect("it is open")
+        tokio::time::timeout(TEST_TIMEOUT, self.calls.recv()).await.expect("a call comes").expect("it is open")
     }
 
     /// Answers the next call with its own bytes.
@@ -78,7 +78,7 @@ async fn echo((request, mut answer): Call) {
 async fn pair(keep_alive: Duration) -> (Channel, TcpListener) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     (
-        Channel::with_keep_alive(&listener.local_addr().unwrap().to_string(), PATIENCE, keep_alive, None).unwrap(),
+        Channel::with_keep_alive(&listener.local_addr().unwrap().to_string(), TEST_TIMEOUT, keep_alive, None).unwrap(),
         listener,
     )
 }
@@ -107,7 +107,7 @@ async fn connected(keep_alive: Duration) -> (Channel, TcpListener, Served) {
 /// The next call opens a connection, and is answered.
 async fn reached(channel: &Channel, listener: &TcpListener) -> Served {
     let call = ask(channel, saying("hello"));
-    let mut served = tokio::time::timeout(PATIENCE, Served::by(listener)).await.expect("it connects");
+    let mut served = tokio::time::timeout(TEST_TIMEOUT, Served::by(listener)).await.expect("it connects");
     served.echo().await;
     assert_eq!(call.await.unwrap().unwrap(), "hello");
     served
@@ -117,14 +117,14 @@ async fn reached(channel: &Channel, listener: &TcpListener) -> Served {
 async fn endless_streams_do_not_block_later_calls() {
     use crate::server::{self, MAX_STREAMS, Port};
 
-    let (channel, listener) = pair(PATIENCE).await;
+    let (channel, listener) = pair(TEST_TIMEOUT).await;
     let endless = service_fn(|_| async { Ok::<_, Status>(Response::new(of_pieces(futures::stream::pending()))) });
     let incoming = server::incoming(listener, Port::Api, None, trust::AllowedAccounts::All);
-    tokio::spawn(server::builder(PATIENCE, PATIENCE).serve_with_incoming(endless, incoming));
+    tokio::spawn(server::builder(TEST_TIMEOUT, TEST_TIMEOUT).serve_with_incoming(endless, incoming));
     let mut open = Vec::new();
     for _ in 0..=MAX_STREAMS {
         let call = channel.clone().oneshot(Request::post("/a/b").body(Body::empty()).unwrap());
-        open.push(tokio::time::timeout(PATIENCE, call).await.expect("it does not wait").unwrap());
+        open.push(tokio::time::timeout(TEST_TIMEOUT, call).await.expect("it does not wait").unwrap());
     }
     drop(open);
     let references: Vec<_> = channel.0.channels.lock().unwrap().iter().map(Arc::strong_count).collect();
@@ -133,7 +133,7 @@ async fn endless_streams_do_not_block_later_calls() {
 
 #[tokio::test]
 async fn calls_beyond_the_servers_limit_wait_on_the_one_connection() {
-    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
     let calls: Vec<_> = (0..300).map(|number| ask(&channel, saying(&number.to_string()))).collect();
     for _ in &calls {
         served.echo().await;
@@ -147,7 +147,7 @@ async fn calls_beyond_the_servers_limit_wait_on_the_one_connection() {
 async fn a_call_that_found_no_server_says_so_and_the_next_tries_again() {
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let channel = Channel::lazy(&socket.local_addr().unwrap().to_string(), PATIENCE, None).unwrap();
+    let channel = Channel::lazy(&socket.local_addr().unwrap().to_string(), TEST_TIMEOUT, None).unwrap();
     for refused in future::join_all([(); 3].map(|()| ask(&channel, saying("")))).await {
         let status = refused.unwrap().unwrap_err();
         assert!(status.code() == Code::Unavailable && never_connected(status.message()), "{status:?}");
@@ -157,7 +157,7 @@ async fn a_call_that_found_no_server_says_so_and_the_next_tries_again() {
 
 #[tokio::test]
 async fn a_broken_connection_fails_its_own_calls_alone() {
-    let (channel, listener, mut served) = connected(PATIENCE).await;
+    let (channel, listener, mut served) = connected(TEST_TIMEOUT).await;
     let call = ask(&channel, saying("lost"));
     let _unanswered = served.next().await;
     served.task.abort();
@@ -169,7 +169,7 @@ async fn a_broken_connection_fails_its_own_calls_alone() {
 
 #[tokio::test]
 async fn a_server_that_stops_answers_its_calls_while_new_ones_go_to_the_next() {
-    let (channel, listener, mut old) = connected(PATIENCE).await;
+    let (channel, listener, mut old) = connected(TEST_TIMEOUT).await;
     let (first, last) = (ask(&channel, saying("first")), ask(&channel, saying("last")));
     let (one, other) = (old.next().await, old.next().await);
     drop(old.go_away.take());
@@ -188,7 +188,7 @@ async fn a_server_that_stops_answers_its_calls_while_new_ones_go_to_the_next() {
         new.echo().await;
         new
     };
-    tokio::time::timeout(PATIENCE, future::join(retried, served)).await.expect("it reconnects");
+    tokio::time::timeout(TEST_TIMEOUT, future::join(retried, served)).await.expect("it reconnects");
     echo(other).await;
     assert_eq!(last.await.unwrap().unwrap(), "last");
 }
@@ -204,10 +204,10 @@ async fn a_server_that_answers_no_ping_is_given_up() {
 
 #[tokio::test]
 async fn a_server_that_answers_pings_may_take_its_time() {
-    const KEEP_ALIVE: Duration = Duration::from_secs(1);
-    let (channel, _listener, mut served) = connected(KEEP_ALIVE).await;
+    const TEST_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+    let (channel, _listener, mut served) = connected(TEST_KEEP_ALIVE_INTERVAL).await;
     let call = ask(&channel, saying("slow"));
-    tokio::time::sleep(KEEP_ALIVE * 7 / 2).await;
+    tokio::time::sleep(TEST_KEEP_ALIVE_INTERVAL * 7 / 2).await;
     served.echo().await;
     assert_eq!(call.await.unwrap().unwrap(), "slow");
 }
@@ -215,7 +215,7 @@ async fn a_server_that_answers_pings_may_take_its_time() {
 #[tokio::test]
 async fn a_stream_of_requests_waits_for_its_reader_and_arrives_whole() {
     const PIECE: usize = 50_000;
-    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
     let taken = Arc::new(AtomicUsize::new(0));
     let counted = taken.clone();
     // More than any window, each way.
@@ -231,7 +231,7 @@ async fn a_stream_of_requests_waits_for_its_reader_and_arrives_whole() {
 
 #[tokio::test]
 async fn the_server_hears_of_a_caller_that_gives_up() {
-    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
     for body in [saying("one message"), of_pieces(stream::pending())] {
         let call = ask(&channel, body);
         let (_request, mut answer) = served.next().await;
@@ -242,24 +242,24 @@ async fn the_server_hears_of_a_caller_that_gives_up() {
 
 #[tokio::test]
 async fn a_stream_of_requests_is_dropped_when_the_server_has_answered_in_full() {
-    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
     let (more, pieces) = mpsc::channel(1);
     let call = ask(&channel, of_pieces(tokio_stream::wrappers::ReceiverStream::new(pieces)));
     let (request, mut answer) = served.next().await;
     answer.send_response(Response::new(()), false).unwrap().send_data("enough".into(), true).unwrap();
     drop((request, answer));
     assert_eq!(call.await.unwrap().unwrap(), "enough");
-    tokio::time::timeout(PATIENCE, more.closed()).await.expect("nothing reads it any more");
+    tokio::time::timeout(TEST_TIMEOUT, more.closed()).await.expect("nothing reads it any more");
 }
 
 #[tokio::test]
 async fn the_connection_ends_with_the_channel_and_its_last_call() {
-    let (channel, _listener, mut served) = connected(PATIENCE).await;
+    let (channel, _listener, mut served) = connected(TEST_TIMEOUT).await;
     let call = ask(&channel, saying("last"));
     drop(channel);
     served.echo().await;
     assert_eq!(call.await.unwrap().unwrap(), "last");
-    tokio::time::timeout(PATIENCE, served.task).await.expect("it is closed").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, served.task).await.expect("it is closed").unwrap();
 }
 
 #[tokio::test]
@@ -278,7 +278,7 @@ async fn a_connection_of_tls_that_just_ends_is_told_in_plain_words() {
 async fn a_socket_takes_one_buffer_at_a_time() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let to = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
-    assert!(!connect(to, PATIENCE, None).await.unwrap().inner().is_write_vectored());
+    assert!(!connect(to, TEST_TIMEOUT, None).await.unwrap().inner().is_write_vectored());
 }
 
 /// A blocking wrapper around the client may create a runtime for each call.
@@ -286,7 +286,7 @@ async fn a_socket_takes_one_buffer_at_a_time() {
 fn a_channel_is_created_outside_a_runtime_and_outlives_one() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
-    let channel = Channel::lazy(&listener.local_addr().unwrap().to_string(), PATIENCE, None).unwrap();
+    let channel = Channel::lazy(&listener.local_addr().unwrap().to_string(), TEST_TIMEOUT, None).unwrap();
     for _ in 0..2 {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             reached(&channel, &TcpListener::from_std(listener.try_clone().unwrap()).unwrap()).await;

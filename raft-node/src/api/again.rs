@@ -12,15 +12,15 @@ use statemachine::record::{Body, Job, TaskOutcome};
 use statemachine::{JobId, State};
 use tonic::Status;
 
-use super::history::Unread;
+use super::history::HistoryReadError;
 use super::{Api, spec, words};
 
 /// Most ranges of indexes in a reply.
-const RANGES: usize = 100_000;
+const MAX_RANGES: usize = 100_000;
 
 impl Api {
     /// The submission of an old job of this user, and the checkpoints that it goes on from.
-    pub(super) async fn again(
+    pub(super) async fn resubmission(
         &self,
         request: &v1::ResubmitJobRequest,
         user: &str,
@@ -33,7 +33,7 @@ impl Api {
             return Err(error::refusal(reason::LEVEL_TOO_OLD, what));
         }
         let (state, id) = (self.state_now(), JobId(request.job_id));
-        let (job, mut body) = self.mending(|| ready(self.records(&state, id))).await?;
+        let (job, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await?;
         body.env = super::needs::variables(&state, &job, &body).into_iter().collect();
         let owner = state.user_name(job.user);
         if owner != user {
@@ -55,15 +55,15 @@ impl Api {
             return Ok((submit, Checkpoints::new()));
         }
         let indexes = submit.spec.array().map(|array| array.ranges.clone()).unwrap_or_default();
-        let found = self.checkpoints(state, checkpoints::Old { id, job, indexes, inherited }).await?;
+        let found = self.checkpoints(state, checkpoints::OriginalJob { id, job, indexes, inherited }).await?;
         if !found.is_empty() {
-            submit.body.env.insert(restore::VARIABLE.to_owned(), checkpoints::listed(&found)?);
+            submit.body.env.insert(restore::VARIABLE.to_owned(), checkpoints::encode_list(&found)?);
         }
         Ok((submit, found))
     }
 
     /// A job with its command and variables, from memory or history.
-    pub(super) fn records(&self, state: &State, id: JobId) -> Result<(Job, Body), Unread> {
+    pub(super) fn records(&self, state: &State, id: JobId) -> Result<(Job, Body), HistoryReadError> {
         if let Some(job) = state.jobs.get(&id) {
             return Ok((job.value.clone(), state.body(id).cloned().unwrap_or_default()));
         }
@@ -77,14 +77,14 @@ impl Api {
     /// The tasks of an array that ended in one of these ways.
     pub(super) async fn tasks(&self, request: v1::ListTasksRequest) -> Result<v1::ListTasksReply, Status> {
         let (state, id) = (self.read(request.read).await?, JobId(request.array_job_id));
-        let (job, _) = self.mending(|| ready(self.records(&state, id))).await?;
+        let (job, _) = self.read_with_repair(|| ready(self.records(&state, id))).await?;
         let is_wanted = |outcome: &TaskOutcome| request.outcomes.iter().any(|name| name == words::outcome(*outcome));
         let wanted: Vec<TaskOutcome> = TaskOutcome::ALL.into_iter().filter(is_wanted).collect();
         // An array may have millions of tasks.
         let found = tokio::task::spawn_blocking(move || state.tasks_that_ended(id, &job, &wanted)).await;
         let found = found.map_err(|_| Status::internal("the search for tasks ended too early"))?;
-        let ranges = spec::ranges(&found[..found.len().min(RANGES)]);
-        Ok(v1::ListTasksReply { ranges, more: found.len() > RANGES })
+        let ranges = spec::ranges(&found[..found.len().min(MAX_RANGES)]);
+        Ok(v1::ListTasksReply { ranges, more: found.len() > MAX_RANGES })
     }
 }
 
@@ -136,13 +136,13 @@ fn submission(
 
 #[cfg(test)]
 mod tests {
-    use statemachine::record::{ArrayRole, Element, Holds, Rare};
+    use statemachine::record::{ArrayRole, Element, Holds, JobExtras};
     use statemachine::{QueueId, TenantId, UserId};
 
     use super::*;
 
     /// Runs 17 again.
-    fn again(wanted: &v1::JobSpec, rare: Option<Rare>, request: v1::ResubmitJobRequest) -> Result<SubmitJob, Status> {
+    fn again(wanted: &v1::JobSpec, rare: Option<JobExtras>, request: v1::ResubmitJobRequest) -> Result<SubmitJob, Status> {
         let first = spec::submit(wanted.clone(), 2).expect("valid fields");
         let job = Job {
             spec: first.spec,
@@ -186,7 +186,7 @@ mod tests {
         let others = v1::ResubmitJobRequest { ranges: ranges(&[(8, 12)]), ..Default::default() };
         assert!(again(&wanted, None, others).is_err_and(|no| no.message().contains("no tasks 8-12")));
         let element = ArrayRole::Task(Element { array: JobId(9), index: 6 });
-        let task = again(&wanted, Some(Rare { role: Some(element), ..Rare::default() }), Default::default());
+        let task = again(&wanted, Some(JobExtras { role: Some(element), ..JobExtras::default() }), Default::default());
         let spec = task.expect("accepted").spec;
         assert_eq!((spec.again_of(), spec.array().map(|array| array.ranges.clone())), (JobId(9), Some(vec![(6, 6)])));
     }

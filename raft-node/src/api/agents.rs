@@ -15,20 +15,20 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::requests::Present;
-use super::{Api, REPLY_BYTES, attached, health, reconcile, requests, spec, status};
-use crate::leader::{Beat, LeaderContext, Link, LinkEnd, rivals};
+use super::requests::ArrivalContext;
+use super::{Api, MAX_REPLY_BYTES, attached, health, reconcile, requests, spec, status};
+use crate::leader::{ReceivedHeartbeat, LeaderContext, AgentStream, AgentStreamReceiver, rivals};
 use crate::machines::CallingMachine;
 
 /// Messages that may wait in a stream for its transport.
 const STREAM_BUFFER: usize = 4;
 /// Most jobs whose bodies go along with a change, and most bytes of one: heartbeats are answered on the same stream.
-const BODIES_ALONG: (usize, usize) = (8, 8 << 10);
+const MAX_INLINE_BODIES: (usize, usize) = (8, 8 << 10);
 
 #[tonic::async_trait]
 impl v1::agents_server::Agents for Api {
     async fn register(&self, request: Request<v1::RegisterRequest>) -> Result<Response<v1::RegisterReply>, Status> {
-        let (machine, request) = (CallingMachine::behind(&request), request.into_inner());
+        let (machine, request) = (CallingMachine::from_request(&request), request.into_inner());
         let (instance, has_other_name) = (request.instance.clone(), request.has_other_name);
         let v1::RegisterRequest { has_history, looked_up, .. } = request;
         let context = self.context()?;
@@ -39,17 +39,17 @@ impl v1::agents_server::Agents for Api {
         if has_other_name {
             rivals::check_own(&state, &register)?;
         }
-        if let Some(overtaken) = requests::overtaken(&state, &register) {
+        if let Some(overtaken) = requests::superseded_reply(&state, &register) {
             return Ok(Response::new(overtaken));
         }
         let unlisted = reconcile::unlisted(&state, &register);
         if has_history && !looked_up && !unlisted.is_empty() {
-            let reply = requests::registered(&state, NodeId(0), register.after_epoch);
+            let reply = requests::register_reply(&state, NodeId(0), register.after_epoch);
             return Ok(Response::new(v1::RegisterReply { unlisted, ..reply }));
         }
         let implied_history = (!has_history && state.wants_history()).then(|| reconcile::running_parts(&register));
         rivals::admit(&context, &state, &register, &instance, self.replica.tls()).await?;
-        let renamed = rivals::renamed(&state, &register, &instance, self.replica.tls()).await;
+        let renamed = rivals::retire_renamed_node(&state, &register, &instance, self.replica.tls()).await;
         drop(state);
         let (name, actor) = (register.name.clone(), format!("agent {}", register.name));
         for command in renamed {
@@ -61,18 +61,18 @@ impl v1::agents_server::Agents for Api {
         let state = self.replica.state();
         match outcome {
             Outcome::Done(Reply::Registered { node, epoch }) => {
-                context.rivals.settle(&name);
+                context.rivals.clear(&name);
                 if let Some(parts) = implied_history {
                     self.commit_history(History { node, epoch, parts, is_last: true }).await?;
                 }
-                Ok(Response::new(requests::registered(&state, node, epoch)))
+                Ok(Response::new(requests::register_reply(&state, node, epoch)))
             }
             Outcome::Rejected(no) if no.code == Code::EpochStale => {
-                Ok(Response::new(requests::registered(&state, NodeId(0), state.node_epoch(&name))))
+                Ok(Response::new(requests::register_reply(&state, NodeId(0), state.node_epoch(&name))))
             }
             // The node is silent, so its leases are about to end: the new agent should try again.
             Outcome::Rejected(no) if no.code == Code::IdentityConflict && is_silent(&context, &state, &name) => {
-                Err(error::retry_later(reason::BUSY, no.detail, rivals::AGAIN))
+                Err(error::retry_later(reason::BUSY, no.detail, rivals::RETRY_DELAY))
             }
             Outcome::Rejected(no) => Err(status::rejected(&no)),
             other => Err(Status::internal(format!("a registration was answered with {other:?}"))),
@@ -87,8 +87,8 @@ impl v1::agents_server::Agents for Api {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let context = self.context()?;
         let (out, stream) = mpsc::channel(STREAM_BUFFER);
-        let (link, end) = Link::new();
-        let machine = CallingMachine::behind(&request);
+        let (link, end) = AgentStream::new();
+        let machine = CallingMachine::from_request(&request);
         tokio::spawn(listen(context.clone(), machine, request.into_inner(), link, out.clone()));
         tokio::spawn(speak(self.clone(), context, machine, end, out));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -96,9 +96,9 @@ impl v1::agents_server::Agents for Api {
 
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
         let context = self.context()?;
-        let machine = CallingMachine::behind(&request);
+        let machine = CallingMachine::from_request(&request);
         let report = requests::report(request.into_inner(), self.present_time(&context))?;
-        self.replica.look(|state| machine.check(state, report.node))?;
+        self.replica.with_state(|state| machine.check(state, report.node))?;
         let items = report.items.len();
         let actor = format!("node {}", report.node);
         let (outcome, _) = self
@@ -122,15 +122,15 @@ impl v1::agents_server::Agents for Api {
         &self,
         request: Request<v1::ReportHistoryRequest>,
     ) -> Result<Response<v1::ReportHistoryReply>, Status> {
-        let (present, machine) = (self.present_time(&*self.context()?), CallingMachine::behind(&request));
+        let (present, machine) = (self.present_time(&*self.context()?), CallingMachine::from_request(&request));
         let v1::ReportHistoryRequest { node_id, epoch, parts, is_last } = request.into_inner();
         let node = NodeId(node_id);
-        self.replica.look(|state| machine.check(state, node))?;
-        if self.replica.look(State::wants_history) {
+        self.replica.with_state(|state| machine.check(state, node))?;
+        if self.replica.with_state(State::wants_history) {
             let parts = parts.into_iter().filter_map(|part| requests::past_part(part, present)).collect();
             self.commit_history(History { node, epoch, parts, is_last }).await?;
         }
-        let undecided = self.replica.look(|state| state.undecided_on(node)).iter().map(|token| token.0).collect();
+        let undecided = self.replica.with_state(|state| state.undecided_on(node)).iter().map(|token| token.0).collect();
         Ok(Response::new(v1::ReportHistoryReply { undecided }))
     }
 
@@ -140,13 +140,13 @@ impl v1::agents_server::Agents for Api {
     ) -> Result<Response<v1::ReportHealthReply>, Status> {
         // The state of a follower may be older than what the agent reports against.
         let context = self.context()?;
-        let (machine, report) = (CallingMachine::behind(&request), request.into_inner());
+        let (machine, report) = (CallingMachine::from_request(&request), request.into_inner());
         let actor = format!("node {}", report.node_id);
-        self.replica.look(|state| machine.check(state, NodeId(report.node_id)))?;
+        self.replica.with_state(|state| machine.check(state, NodeId(report.node_id)))?;
         let (fitness, commands) =
-            self.replica.look(|state| (health::fitness(state, &report), health::of_gpus(state, &report)));
+            self.replica.with_state(|state| (health::fitness(state, &report), health::of_gpus(state, &report)));
         let commands = commands?;
-        context.troubles.note(&report);
+        context.troubles.record(&report);
         if let Some(command) = fitness {
             self.commit(None, actor.clone(), command).await?;
         }
@@ -158,7 +158,7 @@ impl v1::agents_server::Agents for Api {
                 done => drop(done?),
             }
         }
-        let without_fault = self.replica.look(|state| health::without_fault(state, &report));
+        let without_fault = self.replica.with_state(|state| health::without_fault(state, &report));
         unknown.map_or(Ok(Response::new(v1::ReportHealthReply { without_fault })), Err)
     }
 
@@ -168,13 +168,13 @@ impl v1::agents_server::Agents for Api {
     ) -> Result<Response<v1::FetchBodiesReply>, Status> {
         self.context()?;
         let state = self.replica.state();
-        let placed = CallingMachine::behind(&request).jobs(&state);
+        let placed = CallingMachine::from_request(&request).jobs(&state);
         let is_placed = |id: &u64| placed.as_ref().is_none_or(|placed| placed.contains(&JobId(*id)));
         // Jobs that are gone or elsewhere are left out: they have no lease there, as the next desired set shows. An agent
         // that gets only some of the bodies asks for the rest.
         let mut bytes = 0;
         let has_room = |body: &v1::JobBody| {
-            let had_room = bytes < REPLY_BYTES;
+            let had_room = bytes < MAX_REPLY_BYTES;
             bytes += body.encoded_len();
             had_room
         };
@@ -185,16 +185,16 @@ impl v1::agents_server::Agents for Api {
 
     async fn seek(&self, request: Request<v1::SeekRequest>) -> Result<Response<v1::SeekReply>, Status> {
         let context = self.context()?;
-        let machine = CallingMachine::behind(&request);
+        let machine = CallingMachine::from_request(&request);
         let v1::SeekRequest { node_id, token, lacks } = request.into_inner();
         let at = (NodeId(node_id), Token(token));
-        let body = self.replica.look(|state| {
+        let body = self.replica.with_state(|state| {
             machine.check(state, at.0)?;
             let job = state.leases.get(&at.1).map(|lease| lease.value.task.job).filter(|_| state.meta.level >= 2);
             Ok::<_, Status>(job.and_then(|job| body_of(state, job)))
         })?;
         let reply = match body {
-            Some(body) => context.seek(at, lacks, sought(&body)).await,
+            Some(body) => context.search_other_nodes(at, lacks, sought(&body)).await,
             None => v1::SeekReply::default(),
         };
         Ok(Response::new(reply))
@@ -228,7 +228,7 @@ fn body_of(state: &State, id: JobId) -> Option<v1::JobBody> {
 
 /// The small bodies of the first jobs that the change lets start.
 fn bodies_along(state: &State, machine: &CallingMachine, changes: &v1::DesiredChanges) -> Vec<v1::JobBody> {
-    let (most, bytes) = BODIES_ALONG;
+    let (most, bytes) = MAX_INLINE_BODIES;
     let is_new = |lease: &&v1::DesiredLease| lease.stop.is_empty() && !changes.begun.contains(&lease.token);
     let leases = changes.leases.iter().filter(is_new).take(most);
     let jobs = leases.filter(|lease| machine.holds(state, Token(lease.token))).map(|lease| JobId(lease.job_id));
@@ -238,13 +238,13 @@ fn bodies_along(state: &State, machine: &CallingMachine, changes: &v1::DesiredCh
 }
 
 impl Api {
-    fn present_time(&self, context: &LeaderContext) -> Present {
-        Present { level: self.replica.level(), real_ms: self.replica.real_ms(&context.leadership) }
+    fn present_time(&self, context: &LeaderContext) -> ArrivalContext {
+        ArrivalContext { level: self.replica.level(), real_ms: self.replica.real_ms(&context.leadership) }
     }
 }
 
 fn is_silent(context: &LeaderContext, state: &State, name: &str) -> bool {
-    state.index.node_by_name.get(name).is_some_and(|node| context.unheard(state).contains(node))
+    state.index.node_by_name.get(name).is_some_and(|node| context.silent_nodes(state).contains(node))
 }
 
 /// Reads heartbeats until the stream or the term ends.
@@ -252,10 +252,10 @@ async fn listen(
     context: Arc<LeaderContext>,
     machine: CallingMachine,
     mut beats: Streaming<v1::AgentMessage>,
-    link: Link,
+    link: AgentStream,
     out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,
 ) {
-    let (mut node, mut over, mut closed) = (None, pin!(context.over()), pin!(out.closed()));
+    let (mut node, mut over, mut closed) = (None, pin!(context.term_ended()), pin!(out.closed()));
     loop {
         let message = tokio::select! {
             message = beats.next() => message,
@@ -264,7 +264,7 @@ async fn listen(
         };
         let Some(Ok(message)) = message else { break };
         let from = NodeId(message.node_id);
-        let (is_removed, correction) = context.replica.look(|state| {
+        let (is_removed, correction) = context.replica.with_state(|state| {
             (state.removed_machines.contains(&machine.key), machine.corrected(state, from, message.epoch))
         });
         if is_removed {
@@ -278,16 +278,16 @@ async fn listen(
         }
         // The link of the newest heartbeat gets the node's sets. An old stream may have taken the place late, without a
         // reader.
-        if !context.links.are(from, &link) {
+        if !context.links.is_current(from, &link) {
             node = Some(from);
             link.allow_changes(message.takes_changes);
             context.links.connect(from, link.clone());
             context.offer(&BTreeSet::from([from]));
         }
-        context.remarks.note(from, &message.remark);
-        context.loads.note(from, &message.loads);
-        context.certificates.note(from, &message);
-        context.receive(Beat { node: from, epoch: message.epoch, number: message.heartbeat, link: link.clone() });
+        context.remarks.record(from, &message.remark);
+        context.loads.record(from, &message.loads);
+        context.certificates.record(from, &message);
+        context.receive(ReceivedHeartbeat { node: from, epoch: message.epoch, number: message.heartbeat, link: link.clone() });
     }
     if let Some(node) = node {
         context.links.disconnect(node, &link);
@@ -300,10 +300,10 @@ async fn speak(
     api: Api,
     context: Arc<LeaderContext>,
     machine: CallingMachine,
-    mut end: LinkEnd,
+    mut end: AgentStreamReceiver,
     out: mpsc::Sender<Result<v1::LeaderMessage, Status>>,
 ) {
-    let (mut told, mut removed, mut over) = (String::new(), 0, pin!(context.over()));
+    let (mut told, mut removed, mut over) = (String::new(), 0, pin!(context.term_ended()));
     loop {
         let mut what = tokio::select! {
             // The end of the term goes before messages.
@@ -320,17 +320,17 @@ async fn speak(
         if let v1::leader_message::What::Changes(changes) = &mut what
             && !changes.leases.is_empty()
         {
-            changes.bodies = context.replica.look(|state| bodies_along(state, &machine, changes));
+            changes.bodies = context.replica.with_state(|state| bodies_along(state, &machine, changes));
         }
         if let v1::leader_message::What::Ack(ack) = &mut what {
             ack.wall_unix_ms = context.replica.wall_ms(&context.leadership);
-            context.certificates.tell(ack);
+            context.certificates.fill_ack(ack);
             let members = api.roll.text();
             if members != told {
                 ack.members.clone_from(&members);
                 told = members;
             }
-            let replicas = context.replica.look(|state| state.index.removed_replicas.clone());
+            let replicas = context.replica.with_state(|state| state.index.removed_replicas.clone());
             if replicas.len() != removed {
                 removed = replicas.len();
                 ack.removed_replicas = replicas.iter().map(|key| key.0.to_vec().into()).collect();

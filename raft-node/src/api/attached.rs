@@ -1,12 +1,12 @@
 //! What comes with a job's command, between the wire and the domain.
 
 use proto::v1;
-use statemachine::record::{Attached, Body, Job, Mail, MailType};
+use statemachine::record::{Attachments, Body, Job, Mail, MailType};
 use statemachine::{JobId, State};
 
-use super::requests::Fields;
+use super::requests::FieldErrors;
 
-pub(super) fn read(attached: Option<v1::Attached>, fields: &mut Fields) -> Option<Box<Attached>> {
+pub(super) fn from_proto(attached: Option<v1::Attached>, fields: &mut FieldErrors) -> Option<Box<Attachments>> {
     let v1::Attached {
         script,
         items,
@@ -31,12 +31,12 @@ pub(super) fn read(attached: Option<v1::Attached>, fields: &mut Fields) -> Optio
     if !mail.types.is_empty() {
         mail.to = mail_user;
     }
-    let attached = Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail };
-    (attached != Attached::default()).then(|| Box::new(attached))
+    let attached = Attachments { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail };
+    (attached != Attachments::default()).then(|| Box::new(attached))
 }
 
-pub(super) fn shown(attached: &Attached) -> v1::Attached {
-    let Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail } = attached.clone();
+pub(super) fn to_proto(attached: &Attachments) -> v1::Attached {
+    let Attachments { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail } = attached.clone();
     let (mail_types, mail_user) = (mail.types.iter().map(|wanted| wanted.name().to_owned()).collect(), mail.to);
     v1::Attached { script, items, json_items, stdout, stderr, appends, known_as, once, slurm, mail_types, mail_user }
 }
@@ -48,7 +48,7 @@ pub(super) fn of_job(job: &Job, body: &Body) -> Option<v1::Attached> {
     let item =
         job.element().and_then(|element| attached.item(element.index)).or(from_home).unwrap_or_default().to_owned();
     // The other items are not copied: they may be many.
-    let Attached { script, items: _, json_items, stdout, stderr, appends, known_as, once, slurm, mail: _ } =
+    let Attachments { script, items: _, json_items, stdout, stderr, appends, known_as, once, slurm, mail: _ } =
         &**attached;
     Some(v1::Attached {
         script: script.clone(),

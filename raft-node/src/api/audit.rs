@@ -13,12 +13,12 @@ use statemachine::text::utc;
 use tonic::{Request, Response, Status};
 
 use super::operate::Author;
-use super::{Api, REPLY_BYTES, requests, status};
+use super::{Api, MAX_REPLY_BYTES, requests, status};
 use crate::runtime::blocking;
 
 /// How long a replica waits for the mark. If it has not applied the mark by then, it lags, or the mark is too old to be
 /// remembered.
-const MARK_COMES: Duration = Duration::from_secs(20);
+const MARK_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tonic::async_trait]
 impl v1::audit_server::Audit for Api {
@@ -33,9 +33,9 @@ impl v1::audit_server::Audit for Api {
         request: Request<v1::VerifyStateRequest>,
     ) -> Result<Response<v1::VerifyStateReply>, Status> {
         let id = requests::request_id(&request.into_inner().request_id)?;
-        let marked = self.replica.marked(id, MARK_COMES).await.ok_or_else(|| {
+        let marked = self.replica.marked(id, MARK_TIMEOUT).await.ok_or_else(|| {
             let what =
-                format!("this replica did not come to the mark in {} s, or came too long ago", MARK_COMES.as_secs());
+                format!("this replica did not come to the mark in {} s, or came too long ago", MARK_TIMEOUT.as_secs());
             error::refusal(reason::NO_QUORUM, what)
         })?;
         let (replica, one) = (self.replica.id(), self.judging.clone().lock_owned().await);
@@ -54,7 +54,7 @@ impl v1::audit_server::Audit for Api {
         request: Request<v1::SaveSnapshotRequest>,
     ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
         let index = self.replica.read_index().await.map_err(|error| status::not_read(self, error))?;
-        self.record(Author::of(&request).actor(), "cluster", "copied, with the environments of its jobs");
+        self.record(Author::from_request(&request).actor(), "cluster", "copied, with the environments of its jobs");
         let parts = self.replica.snapshot_parts(index).await?;
         Ok(Response::new(parts.map(Ok).boxed()))
     }
@@ -84,10 +84,10 @@ fn records(state: &State, wanted: &v1::ListRecordsRequest) -> v1::ListRecordsRep
     let v1::ListRecordsRequest { read: _, after, since_unix_ms, user } = wanted;
     let since = if *since_unix_ms > 0 { utc(*since_unix_ms) } else { String::new() };
     let (mut reply, mut bytes) = (v1::ListRecordsReply::default(), 0);
-    for (act, line) in state.acts(*after, &since).filter(|(act, _)| user.is_empty() || act.user == *user) {
+    for (act, line) in state.audit_entries(*after, &since).filter(|(act, _)| user.is_empty() || act.user == *user) {
         reply.records.push(line.to_owned());
         bytes += line.len();
-        if bytes >= REPLY_BYTES {
+        if bytes >= MAX_REPLY_BYTES {
             reply.next = act.number;
             break;
         }

@@ -10,14 +10,14 @@ use tonic::{Request, Status};
 
 use super::{Api, requests, status};
 use crate::machines::{CallingMachine, has_old_agent};
-use crate::people::{By, Person};
+use crate::people::{AuthMethod, Person};
 
 impl Api {
     pub(super) async fn checkpoint(&self, request: Request<v1::RecordCheckpointRequest>) -> Result<(), Status> {
-        let machine = CallingMachine::behind(&request).key;
+        let machine = CallingMachine::from_request(&request).key;
         let join_token = request.metadata().get(JOIN_TOKEN);
         let is_relayed = machine != MachineKey::NONE || join_token.is_some_and(|it| self.join_token.is(it.as_bytes()));
-        let (person, v1::RecordCheckpointRequest { request_id, token, path, step }) = requests::opened(request);
+        let (person, v1::RecordCheckpointRequest { request_id, token, path, step }) = requests::split_caller(request);
         let (id, token) = (requests::request_id(&request_id)?, Token(token));
         self.context()?;
         check_checkpoint_path(&path).map_err(|rejection| status::rejected(&rejection))?;
@@ -45,7 +45,7 @@ impl Caller {
             state.checkpointing_attempt(token, self.is_relayed).map_err(|no| status::rejected(&no))?;
         let owner = state.jobs.get(&task.job).map_or("", |job| state.user_name(job.value.user));
         let has_role = |person: &Person| person.role >= if person.name == owner { Role::User } else { Role::Operator };
-        let is_attempt = |person: &Person| person.by == By::Job(task.job, token);
+        let is_attempt = |person: &Person| person.by == AuthMethod::Job(task.job, token);
         let mut nodes = nodes.iter().filter_map(|node| state.nodes.get(node));
         if self.person.iter().any(|it| has_role(it) || is_attempt(it)) || nodes.any(|node| self.acts_for(&node.value)) {
             return Ok(());
@@ -62,7 +62,7 @@ impl Caller {
         }
         // An old agent relays no checkpoints, and its jobs may have no credential.
         // On a replica's machine a job shows its account, which --run-as may have chosen.
-        let may_be_job = self.person.as_ref().is_none_or(|person| matches!(person.by, By::Account | By::Login(..)));
+        let may_be_job = self.person.as_ref().is_none_or(|person| matches!(person.by, AuthMethod::Account | AuthMethod::Login(..)));
         may_be_job && has_old_agent(node)
     }
 }

@@ -11,7 +11,7 @@ use super::words;
 use crate::people::Person;
 
 /// A list that a client asked for.
-pub(super) struct List<'a> {
+pub(super) struct ListQuery<'a> {
     pub state: &'a State,
     pub reader: Option<&'a Person>,
     pub filter: v1::JobFilter,
@@ -21,7 +21,7 @@ pub(super) struct List<'a> {
     pub brief: bool,
 }
 
-impl List<'_> {
+impl ListQuery<'_> {
     /// Whether each job is wanted.
     pub fn takes_all(&self) -> bool {
         self.filter == v1::JobFilter::default()
@@ -54,7 +54,7 @@ impl List<'_> {
         let state = view.ended.as_ref().map_or(view.task.state, |end| ShownState::from(end.outcome));
         // A label that is hidden from the reader can't be guessed by a search either.
         let seen =
-            (!self.filter.labels.is_empty()).then(|| self.state.seen(self.reader.map(Person::reader), job, None, None));
+            (!self.filter.labels.is_empty()).then(|| self.state.redacted(self.reader.map(Person::reader), job, None, None));
         let labels = seen.iter().flat_map(|seen| &seen.job.spec.labels);
         self.filter.has(&Facts {
             id: view.job.0,

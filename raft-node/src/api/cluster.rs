@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use super::operate::Author;
 use super::{Api, health, kept, requests, status, words};
 use crate::leader::LeaderContext;
-use crate::leader::keeper::UNHEARD_MS;
+use crate::leader::keeper::HEARTBEAT_TIMEOUT_MS;
 use crate::leader::rivals::{is_renamed, renamed_to};
 use crate::level::LevelError;
 use crate::members::Member;
@@ -50,9 +50,9 @@ impl v1::cluster_server::Cluster for Api {
             live_jobs: live_jobs(&state),
             pending_tasks: (state.index.queue.len() + state.index.waiting.len()) as u64,
             leases: state.leases.len() as u64,
-            audit_number: state.last_act(),
-            audit_hash: state.last_act_hash(),
-            nodes: (state.nodes.len() - hidden(&state, &self.unheard(&state)).len()) as u64,
+            audit_number: state.last_audit_number(),
+            audit_hash: state.last_audit_hash(),
+            nodes: (state.nodes.len() - hidden_nodes(&state, &self.silent_nodes(&state)).len()) as u64,
             disk_full: metrics.disk_full,
             digest: metrics.digest.map(|digest| format!("{:032x}", digest.value)).unwrap_or_default(),
             digest_index: metrics.digest.map(|digest| digest.index).unwrap_or_default(),
@@ -66,7 +66,7 @@ impl v1::cluster_server::Cluster for Api {
     }
 
     async fn level(&self, request: Request<v1::LevelRequest>) -> Result<Response<v1::LevelReply>, Status> {
-        let (author, wanted) = (Author::of(&request), request.into_inner().level);
+        let (author, wanted) = (Author::from_request(&request), request.into_inner().level);
         if wanted != 0 {
             let (wanted, before) = (u16::try_from(wanted).unwrap_or(u16::MAX), self.replica.level());
             self.replica.raise_level(wanted).await.map_err(|error| status::level(self, error))?;
@@ -90,7 +90,7 @@ impl v1::cluster_server::Cluster for Api {
         &self,
         request: Request<v1::AddReplicaRequest>,
     ) -> Result<Response<v1::AddReplicaReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let peer = Peer { peer_addr: request.peer_addr, api_addr: request.api_addr };
         let admitted = self.replica.admit_program(request.replica_id, &peer).await;
         admitted.map_err(|error| status::level(self, error))?;
@@ -110,14 +110,14 @@ impl v1::cluster_server::Cluster for Api {
         &self,
         request: Request<v1::ReplicaRequest>,
     ) -> Result<Response<v1::ReplicaReply>, Status> {
-        let (author, id) = (Author::of(&request), request.into_inner().replica_id);
+        let (author, id) = (Author::from_request(&request), request.into_inner().replica_id);
         let members = self.replica.promote(id).await.map_err(|error| status::membership(self, error))?;
         author.log(&format!("members: replica {id} votes"));
         Ok(Response::new(v1::ReplicaReply { members: shown(members) }))
     }
 
     async fn remove_replica(&self, request: Request<v1::ReplicaRequest>) -> Result<Response<v1::ReplicaReply>, Status> {
-        let (author, id) = (Author::of(&request), request.into_inner().replica_id);
+        let (author, id) = (Author::from_request(&request), request.into_inner().replica_id);
         if self.replica.is_leader() && self.is_member(id) {
             // Told before: a leader that removes itself can't tell it afterwards.
             self.record(author.actor(), format!("replica {id}"), "is to be removed");
@@ -135,7 +135,7 @@ impl v1::cluster_server::Cluster for Api {
         &self,
         request: Request<v1::ReplicaRequest>,
     ) -> Result<Response<v1::ReplicaReply>, Status> {
-        let (author, to) = (Author::of(&request), request.into_inner().replica_id);
+        let (author, to) = (Author::from_request(&request), request.into_inner().replica_id);
         self.replica.transfer((to != 0).then_some(to)).await.map_err(|error| status::membership(self, error))?;
         author.log("members: the leadership is handed over");
         Ok(Response::new(v1::ReplicaReply { members: shown(self.replica.members()) }))
@@ -158,9 +158,9 @@ impl v1::cluster_server::Cluster for Api {
                 error::refusal(reason::INVALID_ARGUMENT, format!("page is {page:?}, no next_page of a reply"))
             })?)),
         };
-        let silent = self.unheard(&state);
-        let hidden = hidden(&state, &silent);
-        let renamed: Vec<(NodeId, NodeId)> = renamed(&state, &hidden).into_iter().collect();
+        let silent = self.silent_nodes(&state);
+        let hidden = hidden_nodes(&state, &silent);
+        let renamed: Vec<(NodeId, NodeId)> = renamed_nodes(&state, &hidden).into_iter().collect();
         for (old, new) in &renamed {
             if names.contains(state.node_name(*old)) {
                 names.insert(state.node_name(*new));
@@ -185,22 +185,22 @@ impl v1::cluster_server::Cluster for Api {
         _request: Request<v1::ListUnheardRequest>,
     ) -> Result<Response<v1::ListUnheardReply>, Status> {
         let context = self.context()?;
-        let node_ids = context.unheard(&self.replica.state()).into_iter().map(|node| node.0).collect();
-        Ok(Response::new(v1::ListUnheardReply { node_ids, kept: context.planned().map(|memory| kept::told(&memory)) }))
+        let node_ids = context.silent_nodes(&self.replica.state()).into_iter().map(|node| node.0).collect();
+        Ok(Response::new(v1::ListUnheardReply { node_ids, kept: context.planner_memory().map(|memory| kept::to_proto(&memory)) }))
     }
 
     async fn extend_leases(
         &self,
         request: Request<v1::ExtendLeasesRequest>,
     ) -> Result<Response<v1::ExtendLeasesReply>, Status> {
-        self.extend_all_leases(Author::of(&request), request.get_ref().ttl_ms).await.map(Response::new)
+        self.extend_all_leases(Author::from_request(&request), request.get_ref().ttl_ms).await.map(Response::new)
     }
 
     async fn confirm_dead(
         &self,
         request: Request<v1::ConfirmDeadRequest>,
     ) -> Result<Response<v1::ConfirmDeadReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = requests::request_id(&request.request_id)?;
         let node = self.node_by_name(&request.node)?;
         let token = (request.token != 0).then_some(Token(request.token));
@@ -226,7 +226,7 @@ impl v1::cluster_server::Cluster for Api {
         &self,
         request: Request<v1::SetNodeAdminRequest>,
     ) -> Result<Response<v1::SetNodeAdminReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = requests::request_id(&request.request_id)?;
         if request.remove && self.context()?.replica.state().requests.contains(&id) {
             // The node was removed by an earlier try whose answer was lost: its name is unknown by now.
@@ -235,15 +235,15 @@ impl v1::cluster_server::Cluster for Api {
         let node = self.node_by_name(&request.node)?;
         let evict_in_ms = request.evict_in_ms;
         if request.remove && request.shut_out {
-            self.operate(&author, id, Command::ShutOut(ShutOut::Node(node))).await?;
-            self.context()?.links.cut(node);
+            self.commit_operator_change(&author, id, Command::ShutOut(ShutOut::Node(node))).await?;
+            self.context()?.links.close(node);
             return Ok(Response::new(v1::SetNodeAdminReply {}));
         }
         if request.remove {
             self.may_be_removed(node, &request.node)?;
         }
         if request.remove && self.replica.level() >= 2 {
-            self.operate(&author, id, Command::RemoveNode { node }).await?;
+            self.commit_operator_change(&author, id, Command::RemoveNode { node }).await?;
             return Ok(Response::new(v1::SetNodeAdminReply {}));
         }
         let out_reason = if request.remove { REMOVED.to_owned() } else { request.out_reason };
@@ -269,7 +269,7 @@ impl v1::cluster_server::Cluster for Api {
         &self,
         request: Request<v1::SetGpuAdminRequest>,
     ) -> Result<Response<v1::SetGpuAdminReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = requests::request_id(&request.request_id)?;
         let node = self.node_by_name(&request.node)?;
         let gpu = words::parse_gpu_uuid(&request.gpu_uuid).ok_or_else(|| {
@@ -318,8 +318,8 @@ impl Api {
         node: NodeId,
         find: impl FnOnce(&State, &v1::ReportHealthRequest) -> Option<Command>,
     ) -> Option<(NodeId, Command)> {
-        let last = self.context().ok()?.troubles.of(node)?;
-        self.replica.look(|state| find(state, &last)).map(|command| (node, command))
+        let last = self.context().ok()?.troubles.get(node)?;
+        self.replica.with_state(|state| find(state, &last)).map(|command| (node, command))
     }
 
     /// The refusal of an operator's word about a machine with jobs, if its agent was heard a moment ago.
@@ -339,7 +339,7 @@ impl Api {
         let (Some(alloc), Some(known)) = (state.allocs.get(&node), state.nodes.get(&node)) else { return Ok(false) };
         let named = |held: &Token| token.is_none_or(|token| token == *held);
 
-        let is_away = known.value.admin.is_shut_out() || context.unheard(&state).contains(&node);
+        let is_away = known.value.admin.is_shut_out() || context.silent_nodes(&state).contains(&node);
         // The agent registered without this part, so only silence would end it, and an unlimited lease never.
         let is_unlisted = |held: &Token| {
             let mut parts = state.leases.get(held).into_iter().flat_map(|lease| &lease.value.parts);
@@ -363,11 +363,11 @@ impl Api {
     fn may_be_removed(&self, id: NodeId, name: &str) -> Result<(), Status> {
         let (context, state) = (self.context()?, self.replica.state());
         let runs = state.allocs.get(&id).is_some_and(|alloc| !alloc.leases.is_empty() || !alloc.orphans.is_empty());
-        let what = match context.unheard(&state).contains(&id) {
-            false if context.links.has(id) && self.replica.is_secure() => format!(
+        let what = match context.silent_nodes(&state).contains(&id) {
+            false if context.links.is_connected(id) && self.replica.is_secure() => format!(
                 "the agent of {name} answers: stop it first; or, if the machine is lost, ares node remove {name} --shut-out"
             ),
-            false if context.links.has(id) => format!("the agent of {name} answers: stop it first"),
+            false if context.links.is_connected(id) => format!("the agent of {name} answers: stop it first"),
             false => {
                 let (heard_s, left_s) = silent_in(&context, id);
                 format!("the agent of {name} answered {heard_s} s ago, and may come back: try again in {left_s} s")
@@ -393,9 +393,9 @@ impl Api {
     fn node(&self, state: &State, id: NodeId, node: &Versioned<Node>, silent: bool) -> v1::Node {
         let node = &node.value;
         let context = self.board.context();
-        let heard_ms_ago = context.as_ref().and_then(|context| context.keeper().heard_ms_ago(id, context.now_ms()));
-        let remark = context.as_ref().filter(|_| !silent).map(|context| context.remarks.of(id)).unwrap_or_default();
-        let conflict = context.map(|context| context.rivals.told(node)).unwrap_or_default();
+        let heard_ms_ago = context.as_ref().and_then(|context| context.lease_tracker().heard_ms_ago(id, context.now_ms()));
+        let remark = context.as_ref().filter(|_| !silent).map(|context| context.remarks.get(id)).unwrap_or_default();
+        let conflict = context.map(|context| context.rivals.conflict_message(node)).unwrap_or_default();
         let (word, reason, evict_ms) = match &node.admin {
             NodeAdmin::Out { reason, evict_ms, .. } if silent => {
                 ("OUT", format!("{reason}; its agent is silent"), *evict_ms)
@@ -441,8 +441,8 @@ impl Api {
 
 /// How many seconds ago the machine was heard, and in how many more it counts as silent.
 fn silent_in(context: &LeaderContext, id: NodeId) -> (u64, u64) {
-    let heard_ms = context.keeper().heard_ms_ago(id, context.now_ms()).unwrap_or(0);
-    (heard_ms / 1_000, UNHEARD_MS.saturating_sub(heard_ms) / 1_000 + 1)
+    let heard_ms = context.lease_tracker().heard_ms_ago(id, context.now_ms()).unwrap_or(0);
+    (heard_ms / 1_000, HEARTBEAT_TIMEOUT_MS.saturating_sub(heard_ms) / 1_000 + 1)
 }
 
 fn device(node: &Node, alloc: &Alloc, of: &str) -> v1::DeviceCount {
@@ -457,7 +457,7 @@ fn silence(conflict: &str) -> String {
 
 /// Silent nodes without a lease that operators don't see: those that an operator removed, and those whose machine has
 /// registered under another name since.
-pub(super) fn hidden(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+pub(super) fn hidden_nodes(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let empty = |id: &&NodeId| state.allocs.get(*id).is_none_or(|alloc| alloc.leases.is_empty());
     let is_removed = |id: &NodeId| state.nodes.get(id).is_some_and(|node| was_removed(&node.value));
     let (removed, left): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
@@ -475,7 +475,7 @@ pub(super) fn hidden(state: &State, silent: &BTreeSet<NodeId>) -> BTreeSet<NodeI
 }
 
 /// For each [hidden] node whose machine has another name by now, the node of that name.
-pub(super) fn renamed(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeId> {
+pub(super) fn renamed_nodes(state: &State, hidden: &BTreeSet<NodeId>) -> BTreeMap<NodeId, NodeId> {
     let present = |id: &NodeId| {
         let old = &state.nodes.get(id)?.value;
         // Clones have its machine id, too.
@@ -496,7 +496,7 @@ fn was_removed(node: &Node) -> bool {
 }
 
 /// Machines that an operator removed, even if they came back since.
-pub(super) fn removed(state: &State) -> BTreeSet<NodeId> {
+pub(super) fn removed_nodes(state: &State) -> BTreeSet<NodeId> {
     state.nodes.iter().filter(|(_, node)| was_removed(&node.value)).map(|(id, _)| *id).collect()
 }
 
@@ -584,6 +584,6 @@ mod tests {
         let out = NodeOut { reason: "RENAMED: it is called new now".into(), evict_in_ms: None };
         world.run(Command::NodeAdmin { node: old, out: Some(out) });
         world.register(RegisterNode { boot_id: [2; 16], ..machine("new", 1, 0) });
-        assert_eq!(hidden(&world.state, &[old].into()), [old].into());
+        assert_eq!(hidden_nodes(&world.state, &[old].into()), [old].into());
     }
 }

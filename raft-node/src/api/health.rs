@@ -10,11 +10,11 @@ use statemachine::record::{Gpu, GpuHealth, Node, NodeAdmin};
 use statemachine::{NodeId, State, clip};
 use tonic::Status;
 
-use super::requests::{Fields, health};
+use super::requests::{FieldErrors, health};
 use super::words;
 
 /// Longest reason of a GPU, in characters.
-const REASON_CHARS: usize = 256;
+const MAX_REASON_CHARS: usize = 256;
 
 /// The report's machine, unless its agent has registered again.
 fn machine<'a>(state: &'a State, report: &v1::ReportHealthRequest) -> Option<&'a Node> {
@@ -49,7 +49,7 @@ pub(super) fn behind_resume(state: &State, last: &v1::ReportHealthRequest) -> Op
 pub(super) fn behind_release(state: &State, last: &v1::ReportHealthRequest, slot: usize) -> Option<Command> {
     let gpus = &machine(state, last)?.gpus;
     gpus.get(slot).filter(|gpu| gpu.is_present())?;
-    let troubles = changes(gpus, last, &last.troubles.as_ref()?.gpus, &mut Fields::default());
+    let troubles = changes(gpus, last, &last.troubles.as_ref()?.gpus, &mut FieldErrors::default());
     troubles.into_iter().find(|trouble| usize::from(trouble.slot) == slot).map(Command::GpuHealth)
 }
 
@@ -58,7 +58,7 @@ pub(super) fn behind_release(state: &State, last: &v1::ReportHealthRequest, slot
 pub fn of_gpus(state: &State, report: &v1::ReportHealthRequest) -> Result<Vec<Command>, Status> {
     let node = state.nodes.get(&NodeId(report.node_id)).map(|node| &node.value);
     let mut gpus = node.map(|node| node.gpus.clone()).unwrap_or_default();
-    let mut fields = Fields::default();
+    let mut fields = FieldErrors::default();
     let facts = changes(&gpus, report, &report.facts, &mut fields);
     let troubles = report.troubles.as_ref().map(|troubles| changes(&gpus, report, &troubles.gpus, &mut fields));
     fields.done(())?;
@@ -85,7 +85,7 @@ fn beside_operators_word(node: &Node, report: &v1::ReportHealthRequest, facts: &
     let added = |(slot, gpu): (u8, &Gpu)| {
         let before = node.withheld.get(&gpu.uuid)?;
         let is_fault = |fact: &&GpuHealthChange| {
-            fact.slot == slot && matches!(gravity(&changed(gpu, fact)), Gravity::Error | Gravity::Quarantine)
+            fact.slot == slot && matches!(gravity(&changed(gpu, fact)), Severity::Error | Severity::Quarantine)
         };
         let add = |reason: String, fault: &GpuHealthChange| match reason.contains(&fault.reason) {
             true => reason,
@@ -104,7 +104,7 @@ fn beside_operators_word(node: &Node, report: &v1::ReportHealthRequest, facts: &
 /// UUIDs of the machine's GPUs that have no fault.
 pub(super) fn without_fault(state: &State, report: &v1::ReportHealthRequest) -> Vec<String> {
     let gpus = machine(state, report).into_iter().flat_map(|node| &node.gpus);
-    gpus.filter(|gpu| gravity(gpu) == Gravity::NoFault).map(words::gpu_uuid).collect()
+    gpus.filter(|gpu| gravity(gpu) == Severity::NoFault).map(words::gpu_uuid).collect()
 }
 
 fn sound(report: &v1::ReportHealthRequest, slot: u8) -> GpuHealthChange {
@@ -116,7 +116,7 @@ fn changes(
     gpus: &[Gpu],
     report: &v1::ReportHealthRequest,
     facts: &[v1::GpuHealthFact],
-    fields: &mut Fields,
+    fields: &mut FieldErrors,
 ) -> Vec<GpuHealthChange> {
     let change = |fact: &v1::GpuHealthFact| {
         // The state keeps the place of a GPU that vanished. An agent started since does not count that one.
@@ -128,7 +128,7 @@ fn changes(
             slot: fields.narrow("facts.slot", slot, 127),
             health: health(&fact.health, fields),
             xid: fields.narrow("facts.xid", fact.xid, 65_535),
-            reason: clip(&fact.reason.chars().take(REASON_CHARS).collect::<String>()),
+            reason: clip(&fact.reason.chars().take(MAX_REASON_CHARS).collect::<String>()),
             end_lease: fact.end_lease,
         }
     };
@@ -158,7 +158,7 @@ fn changed(gpu: &Gpu, change: &GpuHealthChange) -> Gpu {
 
 /// A GPU's state gives way only to one that is at least as grave.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Gravity {
+enum Severity {
     NoFault,
     /// It gets no new job until it is reset.
     Error,
@@ -166,12 +166,12 @@ enum Gravity {
     Gone,
 }
 
-fn gravity(gpu: &Gpu) -> Gravity {
+fn gravity(gpu: &Gpu) -> Severity {
     match gpu.health {
-        GpuHealth::Gone => Gravity::Gone,
-        GpuHealth::Quarantined => Gravity::Quarantine,
+        GpuHealth::Gone => Severity::Gone,
+        GpuHealth::Quarantined => Severity::Quarantine,
         // A registration tells of an XID by its reason alone.
-        GpuHealth::DrainWhenIdle if gpu.is_faulty() || gpu.reason.starts_with("XID ") => Gravity::Error,
-        GpuHealth::DrainWhenIdle | GpuHealth::Ok | GpuHealth::Dirty | GpuHealth::Unresponsive => Gravity::NoFault,
+        GpuHealth::DrainWhenIdle if gpu.is_faulty() || gpu.reason.starts_with("XID ") => Severity::Error,
+        GpuHealth::DrainWhenIdle | GpuHealth::Ok | GpuHealth::Dirty | GpuHealth::Unresponsive => Severity::NoFault,
     }
 }

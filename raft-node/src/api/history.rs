@@ -10,18 +10,18 @@ use tonic::Status;
 use super::Api;
 
 /// Why a read has no answer.
-pub enum Unread {
+pub enum HistoryReadError {
     Refused(Status),
     Storage(StorageError),
 }
 
-impl From<Status> for Unread {
+impl From<Status> for HistoryReadError {
     fn from(status: Status) -> Self {
         Self::Refused(status)
     }
 }
 
-impl From<StorageError> for Unread {
+impl From<StorageError> for HistoryReadError {
     fn from(error: StorageError) -> Self {
         Self::Storage(error)
     }
@@ -29,16 +29,16 @@ impl From<StorageError> for Unread {
 
 impl Api {
     /// The result of `read`, once no history that it needs is damaged. Each damaged hour is mended once.
-    pub async fn mending<T, F>(&self, mut read: impl FnMut() -> F) -> Result<T, Status>
+    pub async fn read_with_repair<T, F>(&self, mut read: impl FnMut() -> F) -> Result<T, Status>
     where
-        F: Future<Output = Result<T, Unread>>,
+        F: Future<Output = Result<T, HistoryReadError>>,
     {
         let mut mended = None;
         loop {
             let error = match read().await {
                 Ok(found) => return Ok(found),
-                Err(Unread::Refused(status)) => return Err(status),
-                Err(Unread::Storage(error)) => error,
+                Err(HistoryReadError::Refused(status)) => return Err(status),
+                Err(HistoryReadError::Storage(error)) => error,
             };
             let bucket = match error.damaged_bucket() {
                 Some(bucket) if mended != Some(bucket) => bucket,

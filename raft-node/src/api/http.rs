@@ -3,10 +3,10 @@
 use proto::Client;
 use proto::client::{Identity, Transport};
 use tonic::codegen::http::HeaderMap;
-use trust::Met;
+use trust::PeerInfo;
 
 use super::Api;
-use crate::people::Shown;
+use crate::people::PresentedCredentials;
 
 impl web::Host for Api {
     fn address(&self) -> String {
@@ -28,18 +28,18 @@ impl web::Host for Api {
         }
         let state = self.replica.state();
         let id = state.index.node_by_name.get(node)?;
-        let renamed = super::cluster::renamed(&state, &super::cluster::hidden(&state, &self.unheard(&state)));
+        let renamed = super::cluster::renamed_nodes(&state, &super::cluster::hidden_nodes(&state, &self.silent_nodes(&state)));
         let address = &state.nodes.get(renamed.get(id).unwrap_or(id))?.value.address;
         // Another cluster's agent may have taken the address, and has attempts with the same tokens.
         let identity = Identity::new(&self.cluster, "").ok()?.trusting(self.replica.tls());
         Client::new(Vec::new(), identity).transport_to_agent(address).ok()
     }
 
-    fn name_of(&self, met: Option<&Met>, headers: &HeaderMap) -> Option<String> {
+    fn name_of(&self, met: Option<&PeerInfo>, headers: &HeaderMap) -> Option<String> {
         if !self.replica.is_secure() {
             return None;
         }
-        let shown = Shown::by(met, headers);
-        self.replica.look_now(|state, now_ms| shown.person(state, now_ms)).ok().map(|person| person.name)
+        let shown = PresentedCredentials::from_request(met, headers);
+        self.replica.look_now(|state, now_ms| shown.authenticate(state, now_ms)).ok().map(|person| person.name)
     }
 }

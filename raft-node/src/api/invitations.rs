@@ -8,7 +8,7 @@ use statemachine::invitation::{Accept, Invite};
 use statemachine::people::{ACCOUNTS, CreateToken, ROOT};
 use statemachine::record;
 use tonic::{Request, Response, Status};
-use trust::{Authority, Invitation, Met, Role, Via};
+use trust::{Authority, Invitation, PeerInfo, Role, Via};
 
 use super::Api;
 use super::operate::Author;
@@ -16,7 +16,7 @@ use super::people;
 use super::requests::request_id;
 
 /// How long an invitation holds.
-const LASTS_MS: u64 = 3_600_000;
+const INVITATION_TTL_MS: u64 = 3_600_000;
 
 fn open() -> Status {
     error::refusal(reason::CONFLICT, "this cluster is open: it has no CA, and takes machines by the join token")
@@ -29,12 +29,12 @@ impl Api {
 
     /// Whether the certificate that a machine shows is enough for another one: an agent gets it for the same key, if its node
     /// is known.
-    fn has_shown(&self, met: &Met, public_key: &[u8], replica: bool) -> bool {
+    fn has_shown(&self, met: &PeerInfo, public_key: &[u8], replica: bool) -> bool {
         match met.via {
             Via::Tls(Some(Role::Replica)) => replica,
             Via::Tls(Some(Role::Agent)) if !replica => trust::key_of_machine(public_key).is_some_and(|key| {
                 met.key == Some(key)
-                    && self.replica.look(|state| state.index.node_by_key.contains_key(&MachineKey(key)))
+                    && self.replica.with_state(|state| state.index.node_by_key.contains_key(&MachineKey(key)))
             }),
             _ => false,
         }
@@ -49,7 +49,7 @@ impl Api {
         if self.join_token.is(secret.as_bytes()) {
             return Ok(());
         }
-        let secret = Invitation::known_by(role, secret);
+        let secret = Invitation::lookup_hash(role, secret);
         let accept = Accept { secret, replica: role == Some(Role::Replica), machine };
         self.commit(None, "machine".to_owned(), Command::Accept(accept)).await.map(drop)
     }
@@ -59,25 +59,25 @@ impl Api {
 impl v1::invitations_server::Invitations for Api {
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Result<Response<v1::InviteReply>, Status> {
         let ca = self.authority()?.ca().to_string();
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let secret = request.secret_hash.as_ref().try_into();
         let secret = secret.map_err(|_| error::refusal(reason::INVALID_ARGUMENT, "secret_hash must have 32 bytes"))?;
-        let invite = Invite { secret, replica: request.replica, lasts_ms: LASTS_MS };
+        let invite = Invite { secret, replica: request.replica, lasts_ms: INVITATION_TTL_MS };
         let made = self.commit(Some(id), author.actor(), Command::Invite(invite)).await?;
         if !made.replayed {
             author.log(if request.replica { "a replica was invited" } else { "a machine was invited" });
         }
-        Ok(Response::new(v1::InviteReply { ca, lasts_ms: LASTS_MS }))
+        Ok(Response::new(v1::InviteReply { ca, lasts_ms: INVITATION_TTL_MS }))
     }
 
     async fn accept(&self, request: Request<v1::AcceptRequest>) -> Result<Response<v1::AcceptReply>, Status> {
         // A cluster that becomes secure has certificates, too.
         let authority = self.replica.authority().ok_or_else(open)?;
-        let met = request.extensions().get::<Met>().filter(|met| matches!(met.via, Via::Tls(_))).cloned();
+        let met = request.extensions().get::<PeerInfo>().filter(|met| matches!(met.via, Via::Tls(_))).cloned();
         let met = met.ok_or_else(error::tls_needed)?;
         let is_passed_on = request.metadata().contains_key(PROVEN);
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let v1::AcceptRequest { secret, public_key, replica } = request;
         let role = if replica { Role::Replica } else { Role::Agent };
         let certificates = authority.certify(&public_key, role);
@@ -104,14 +104,14 @@ impl v1::invitations_server::Invitations for Api {
         request: Request<v1::AcceptLoginRequest>,
     ) -> Result<Response<v1::AcceptLoginReply>, Status> {
         self.authority()?;
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let v1::AcceptLoginRequest { secret, public_key, name } = request;
         let wrong = || error::refusal(reason::INVALID_ARGUMENT, "public_key: it is no P-256 key");
         let machine = trust::key_of_machine(&public_key).ok_or_else(wrong)?;
         // A repeated call finds what it has done.
-        if self.replica.look(|state| state.token_of(&machine).is_none()) {
+        if self.replica.with_state(|state| state.token_of(&machine).is_none()) {
             self.use_invitation(&secret, None, machine).await?;
-            let (user, role, lasts_ms) = (ACCOUNTS.to_owned(), record::Role::User, people::LASTS_MS);
+            let (user, role, lasts_ms) = (ACCOUNTS.to_owned(), record::Role::User, people::MAX_TOKEN_TTL_MS);
             let create = CreateToken { name: name.clone(), user, secret: machine, role, lasts_ms };
             self.commit(None, ROOT.to_owned(), Command::CreateToken(create)).await?;
             author.log(&format!("{name}: it vouches for its accounts"));
@@ -120,6 +120,6 @@ impl v1::invitations_server::Invitations for Api {
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewReply>, Status> {
-        self.renewed(request).await
+        self.advance_rotation(request).await
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proto::{error, reason, v1};
-use scheduling::Outlook;
+use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
 use statemachine::command::{Command, NewOrder, UpdateJob};
@@ -20,31 +20,31 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::chosen::List;
-use super::history::Unread;
-use super::people::Answers;
+use super::chosen::ListQuery;
+use super::history::HistoryReadError;
+use super::people::ResponseStream;
 use super::{Api, requests, spec, view};
-use crate::people::{Person, explained};
-use crate::raft::made::Made;
+use crate::people::{Person, explain_rejection};
+use crate::raft::made::SubmittedJob;
 use crate::replica::Applied;
 use pages::Cursor;
-pub(super) use pages::Orders;
+pub(super) use pages::OrderCache;
 
 /// Jobs of one page, by default and at most. A job with its command takes ~1 KiB, and a reply holds about 4 MiB.
-const PAGE: usize = 1_000;
+const MAX_PAGE_SIZE: usize = 1_000;
 /// The most of a page without commands.
-const BRIEF_PAGE: usize = 20_000;
+const MAX_BRIEF_PAGE_SIZE: usize = 20_000;
 /// Updates that may wait for a slow watcher.
 const WATCH_BUFFER: usize = 4;
 /// Shortest time between two updates for a watcher.
-const WATCH_PACE: Duration = Duration::from_millis(5);
+const MIN_WATCH_INTERVAL: Duration = Duration::from_millis(5);
 /// Age up to which an expected start is shown to watchers without a new plan.
-const OUTLOOK_AGE: Duration = Duration::from_secs(2);
+const ESTIMATE_TTL: Duration = Duration::from_secs(2);
 
 #[tonic::async_trait]
 impl v1::jobs_server::Jobs for Api {
     async fn submit_job(&self, request: Request<v1::SubmitJobRequest>) -> Result<Response<v1::SubmitJobReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         self.submit_one(person.as_ref(), request).await.map(Response::new)
     }
 
@@ -52,7 +52,7 @@ impl v1::jobs_server::Jobs for Api {
         &self,
         request: Request<v1::SubmitJobsRequest>,
     ) -> Result<Response<v1::SubmitJobsReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let answers = self.submit_all(person.as_ref(), request.jobs).await?;
         Ok(Response::new(v1::SubmitJobsReply { answers }))
     }
@@ -61,17 +61,17 @@ impl v1::jobs_server::Jobs for Api {
         &self,
         request: Request<v1::ResubmitJobRequest>,
     ) -> Result<Response<v1::SubmitJobReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let id = requests::request_id(&request.request_id)?;
         let user = requests::user(person.as_ref(), &request.user)?;
-        let (submit, checkpoints) = self.again(&request, &user).await?;
+        let (submit, checkpoints) = self.resubmission(&request, &user).await?;
         let submission = self.restricted(person.as_ref(), submissions::command(id, user, submit))?;
         let reply = self.submit(person.as_ref(), submission).await?;
         Ok(Response::new(v1::SubmitJobReply { checkpoints: checkpoints.into_iter().collect(), ..reply }))
     }
 
     async fn cancel_job(&self, request: Request<v1::CancelJobRequest>) -> Result<Response<v1::CancelJobReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let v1::CancelJobRequest { request_id, job_id, user } = request;
         let (id, user) = self.owner(person, &request_id, JobId(job_id), &user)?;
         self.commit(Some(id), user, Command::Cancel { job: JobId(job_id) }).await?;
@@ -82,7 +82,7 @@ impl v1::jobs_server::Jobs for Api {
         &self,
         request: Request<v1::CancelTasksRequest>,
     ) -> Result<Response<v1::CancelTasksReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let v1::CancelTasksRequest { request_id, array_job_id, ranges, user } = request;
         let (id, user) = self.owner(person, &request_id, JobId(array_job_id), &user)?;
         let ranges = ranges.iter().map(|range| (range.first, range.last)).collect();
@@ -114,7 +114,7 @@ impl v1::jobs_server::Jobs for Api {
     }
 
     async fn update_job(&self, request: Request<v1::UpdateJobRequest>) -> Result<Response<v1::UpdateJobReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let v1::UpdateJobRequest {
             request_id,
             job_id,
@@ -134,7 +134,7 @@ impl v1::jobs_server::Jobs for Api {
         let update = UpdateJob { job: JobId(job_id), limit_ms, order, array_limit, needs };
         let cmd = Cmd { request: Some(id), actor: user, body: Command::UpdateJob(update) };
         self.committed(self.replica.propose(self.restricted(person.as_ref(), cmd)?).await)?;
-        let changed = has_needs.then(|| self.replica.look(|state| Made::of(state, JobId(job_id)))).flatten();
+        let changed = has_needs.then(|| self.replica.with_state(|state| SubmittedJob::from_state(state, JobId(job_id)))).flatten();
         let hopeless = changed.map(|job| self.hopeless(&job)).unwrap_or_default();
         Ok(Response::new(v1::UpdateJobReply { hopeless }))
     }
@@ -148,13 +148,13 @@ impl v1::jobs_server::Jobs for Api {
     }
 
     async fn get_job(&self, request: Request<v1::GetJobRequest>) -> Result<Response<v1::Job>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
         self.job(&state, person.as_ref(), JobId(request.job_id), Duration::ZERO).await.map(Response::new)
     }
 
     async fn why_job(&self, request: Request<v1::WhyJobRequest>) -> Result<Response<v1::Why>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
         let id = JobId(request.job_id);
         if state.is_held_unbegun(id) {
@@ -166,30 +166,30 @@ impl v1::jobs_server::Jobs for Api {
         if state.jobs.get(&waits).is_some_and(|job| job.value.ended.is_none()) {
             return self.why(state, person, waits).await.map(Response::new);
         }
-        let job = self.job(&state, person.as_ref(), id, OUTLOOK_AGE).await?;
+        let job = self.job(&state, person.as_ref(), id, ESTIMATE_TTL).await?;
         let (revision, now_unix_ms) = (state.meta.rev.0, state.meta.wall_ms);
         Ok(Response::new(v1::Why { job_id: job.id, state: job.state, revision, now_unix_ms, ..Default::default() }))
     }
 
     async fn preview_job(&self, request: Request<v1::SubmitJobRequest>) -> Result<Response<v1::Why>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let user = requests::user(person.as_ref(), &request.user)?;
         let submit = spec::submit(*request.job.unwrap_or_default(), self.replica.level())?;
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let body = Command::SubmitJob(Box::new(submit.clone()));
         self.restricted(person.as_ref(), Cmd { request: None, actor: user.clone(), body })?;
         let why = self.preview(state, user, submit).await;
-        why.map(Response::new).map_err(|refusal| explained(refusal, person.as_ref()))
+        why.map(Response::new).map_err(|refusal| explain_rejection(refusal, person.as_ref()))
     }
 
     async fn list_jobs(&self, request: Request<v1::ListJobsRequest>) -> Result<Response<v1::ListJobsReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
-        let most = if request.brief { BRIEF_PAGE } else { PAGE };
-        let limit = if request.limit == 0 { PAGE } else { (request.limit as usize).min(most) };
+        let most = if request.brief { MAX_BRIEF_PAGE_SIZE } else { MAX_PAGE_SIZE };
+        let limit = if request.limit == 0 { MAX_PAGE_SIZE } else { (request.limit as usize).min(most) };
         let v1::ListJobsRequest { ended, brief, .. } = request;
         let filter = request.filter.unwrap_or_default();
-        let list = List { state: &state, reader: person.as_ref(), filter, ended, brief };
+        let list = ListQuery { state: &state, reader: person.as_ref(), filter, ended, brief };
         let from = match request.page.as_str() {
             "" if request.by_id => Cursor::ById(JobId(u64::MAX)),
             "" if list.is_of_ended() => Cursor::Ended(JobId(u64::MAX)),
@@ -199,10 +199,10 @@ impl v1::jobs_server::Jobs for Api {
                 from => from,
             },
         };
-        let age = if request.page.is_empty() { Duration::ZERO } else { OUTLOOK_AGE };
+        let age = if request.page.is_empty() { Duration::ZERO } else { ESTIMATE_TTL };
         let outlook = if from.has_starts() { self.outlook(&state, age).await? } else { Arc::default() };
         let page = || ready(self.page(&list, from, limit, &outlook));
-        let (jobs, at) = self.mending(page).await?;
+        let (jobs, at) = self.read_with_repair(page).await?;
         Ok(Response::new(v1::ListJobsReply {
             jobs,
             next_page: at.to_string(),
@@ -215,15 +215,15 @@ impl v1::jobs_server::Jobs for Api {
         self.tasks(request.into_inner()).await.map(Response::new)
     }
 
-    type WatchJobStream = Answers<v1::Job>;
+    type WatchJobStream = ResponseStream<v1::Job>;
 
     async fn watch_job(&self, request: Request<v1::WatchJobRequest>) -> Result<Response<Self::WatchJobStream>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let id = JobId(request.job_id);
         // Subscribed before the first look, so that changes during it are not missed.
         let applied = self.replica.applied();
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
-        let first = self.job(&state, person.as_ref(), id, OUTLOOK_AGE).await?;
+        let first = self.job(&state, person.as_ref(), id, ESTIMATE_TTL).await?;
         let reader = person.as_ref().filter(|_| request.output);
         self.check_reader(reader, id).await?;
         self.note_reader(reader, id).await?;
@@ -236,9 +236,9 @@ impl v1::jobs_server::Jobs for Api {
         &self,
         request: Request<v1::PermitStepsRequest>,
     ) -> Result<Response<v1::PermitStepsReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
-        let job = self.job(&state, person.as_ref(), JobId(request.job_id), OUTLOOK_AGE).await?;
+        let job = self.job(&state, person.as_ref(), JobId(request.job_id), ESTIMATE_TTL).await?;
         let permit = match &person {
             Some(person) => self.permit_for_steps(&state, person, &job)?,
             None => None,
@@ -273,10 +273,10 @@ async fn watch(
                     return;
                 }
             }
-            tokio::time::sleep(WATCH_PACE).await;
+            tokio::time::sleep(MIN_WATCH_INTERVAL).await;
             applied.mark_unchanged();
             let state = api.state_now();
-            let next = match api.job(&state, reader.as_ref(), id, OUTLOOK_AGE).await {
+            let next = match api.job(&state, reader.as_ref(), id, ESTIMATE_TTL).await {
                 Ok(next) => next,
                 Err(status) => {
                     let _ = out.send(Err(status)).await;
@@ -310,7 +310,7 @@ impl Api {
         request: Request<v1::SteerJobRequest>,
         command: impl FnOnce(JobId) -> Command,
     ) -> Result<Response<v1::SteerJobReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let v1::SteerJobRequest { request_id, job_id, user } = request;
         let (id, user) = self.owner(person, &request_id, JobId(job_id), &user)?;
         self.commit(Some(id), user, command(JobId(job_id))).await?;
@@ -322,7 +322,7 @@ impl Api {
         request: Request<v1::SteerTasksRequest>,
         held: bool,
     ) -> Result<Response<v1::SteerJobReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let v1::SteerTasksRequest { request_id, array_job_id, ranges, user } = request;
         let (id, user) = self.owner(person, &request_id, JobId(array_job_id), &user)?;
         let ranges = ranges.iter().map(|range| (range.first, range.last)).collect();
@@ -337,7 +337,7 @@ impl Api {
             true => self.outlook(state, age).await?,
             false => Arc::default(),
         };
-        self.mending(|| ready(self.find(state, reader, id, &outlook))).await
+        self.read_with_repair(|| ready(self.find(state, reader, id, &outlook))).await
     }
 
     fn find(
@@ -345,15 +345,15 @@ impl Api {
         state: &State,
         reader: Option<&Person>,
         id: JobId,
-        outlook: &Arc<Outlook>,
-    ) -> Result<v1::Job, Unread> {
-        let (unheard, mut cache) = (self.unheard(state), Cache::with(&self.tables));
-        let present = self.present(state, &unheard);
+        outlook: &Arc<Forecast>,
+    ) -> Result<v1::Job, HistoryReadError> {
+        let (unheard, mut cache) = (self.silent_nodes(state), Cache::with(&self.tables));
+        let present = self.planning_state(state, &unheard);
         let mut reasons = Explainer::new(&present, &mut cache, &unheard).with(outlook.clone());
         if let Some(job) = view::live(state, reader, id, &mut reasons, &self.tables) {
             return Ok(job);
         }
-        if let Some(job) = view::unbegun(state, reader, id, &mut reasons, &self.tables) {
+        if let Some(job) = view::unstarted_task(state, reader, id, &mut reasons, &self.tables) {
             return Ok(job);
         }
         let image = self.image()?;

@@ -4,18 +4,18 @@
 use std::sync::Arc;
 
 use proto::v1;
-use scheduling::line::{KeptFor, Memory};
+use scheduling::line::{MemorySummary, Memory};
 use statemachine::{JobId, State};
 
-pub(super) fn told(memory: &Memory) -> v1::KeptStarts {
+pub(super) fn to_proto(memory: &Memory) -> v1::KeptStarts {
     let ids = |jobs: Vec<JobId>| jobs.into_iter().map(|job| job.0).collect();
-    let KeptFor { planned, told, firm } = memory.kept_for();
+    let MemorySummary { planned, told, firm } = memory.kept_for();
     v1::KeptStarts { planned: ids(planned), told: ids(told), firm: ids(firm) }
 }
 
 /// The leader's memory on a replica with this state.
-pub(super) fn heard(state: &State, kept: v1::KeptStarts) -> Arc<Memory> {
+pub(super) fn from_proto(state: &State, kept: v1::KeptStarts) -> Arc<Memory> {
     let jobs = |ids: Vec<u64>| ids.into_iter().map(JobId).collect();
     let v1::KeptStarts { planned, told, firm } = kept;
-    scheduling::memory_of(state, KeptFor { planned: jobs(planned), told: jobs(told), firm: jobs(firm) })
+    scheduling::memory_of(state, MemorySummary { planned: jobs(planned), told: jobs(told), firm: jobs(firm) })
 }

@@ -14,35 +14,35 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::history::Unread;
-use super::people::Answers;
+use super::history::HistoryReadError;
+use super::people::ResponseStream;
 use super::{Api, requests};
 use crate::people::Person;
 
-/// Keys of one page: `PAGE` by default and at most with values, `KEYS_ONLY_PAGE` at most without.
-const PAGE: usize = 1_000;
-const KEYS_ONLY_PAGE: usize = 10_000;
+/// Keys of one page: `MAX_PAGE_SIZE` by default and at most with values, `MAX_KEYS_ONLY_PAGE_SIZE` at most without.
+const MAX_PAGE_SIZE: usize = 1_000;
+const MAX_KEYS_ONLY_PAGE_SIZE: usize = 10_000;
 /// Bytes of a page's keys and values: well below the message limit.
-const PAGE_BYTES: usize = 2 << 20;
+const MAX_PAGE_BYTES: usize = 2 << 20;
 /// Messages that may wait for a slow watcher; the events themselves stay in the event ring.
 const WATCH_BUFFER: usize = 16;
 /// How often a watcher whose keys do not change learns the newest revision that it has covered.
-pub(super) const PROGRESS: Duration = Duration::from_secs(5);
+pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 #[tonic::async_trait]
 impl v1::keyspace_server::Keyspace for Api {
     async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<v1::GetReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let state = self.read(request.read).await?;
         let revision = state.meta.rev;
         let page = self.read_keys(&state, person.as_ref(), move |keyspace| page(keyspace, &request, revision));
         page.await.map(Response::new)
     }
 
-    type WatchStream = Answers<v1::WatchReply>;
+    type WatchStream = ResponseStream<v1::WatchReply>;
 
     async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let state = self.read(v1::ReadMode::Linearizable as i32).await?;
         let newest = state.meta.rev.0;
         let seen = match request.from_revision {
@@ -68,7 +68,7 @@ impl Api {
         T: Send + 'static,
         R: Fn(&Keyspace<'_>) -> T + Clone + Send + 'static,
     {
-        let found = self.mending(|| {
+        let found = self.read_with_repair(|| {
             let (image, state, person, read) = (self.image(), state.clone(), person.cloned(), read.clone());
             // On a blocking thread: thousands of keys, or history from disk, would stall the other calls of this one.
             let found = tokio::task::spawn_blocking(move || with_history(&state, &image, person.as_ref(), read));
@@ -85,10 +85,10 @@ pub(super) fn with_history<T>(
     image: &Result<Arc<StateImage>, Status>,
     reader: Option<&Person>,
     read: impl FnOnce(&Keyspace<'_>) -> T,
-) -> Result<T, Unread> {
+) -> Result<T, HistoryReadError> {
     let damage = RefCell::new(None);
     let history = |id: JobId| {
-        let row = image.as_ref().map_err(|status| Unread::Refused(status.clone()));
+        let row = image.as_ref().map_err(|status| HistoryReadError::Refused(status.clone()));
         let row = row.and_then(|image| Ok(image.history(state, id)?));
         row.unwrap_or_else(|error| {
             damage.borrow_mut().get_or_insert(error);
@@ -115,8 +115,8 @@ fn page(keyspace: &Keyspace<'_>, request: &v1::GetRequest, revision: Revision) -
         let kvs = keyspace.get(&request.key).map(shown).into_iter().collect();
         return v1::GetReply { kvs, revision, more: false };
     }
-    let most = if request.keys_only { KEYS_ONLY_PAGE } else { PAGE };
-    let limit = if request.limit == 0 { PAGE } else { (request.limit as usize).min(most) };
+    let most = if request.keys_only { MAX_KEYS_ONLY_PAGE_SIZE } else { MAX_PAGE_SIZE };
+    let limit = if request.limit == 0 { MAX_PAGE_SIZE } else { (request.limit as usize).min(most) };
     let after = (!request.after.is_empty()).then_some(request.after.as_str());
     let (found, mut more) = keyspace.range(&request.key, limit, after);
     let mut kvs = Vec::with_capacity(found.len());
@@ -124,7 +124,7 @@ fn page(keyspace: &Keyspace<'_>, request: &v1::GetRequest, revision: Revision) -
     for kv in found {
         let kv = shown(kv);
         bytes += kv.key.len() + kv.value.len();
-        if bytes > PAGE_BYTES && !kvs.is_empty() {
+        if bytes > MAX_PAGE_BYTES && !kvs.is_empty() {
             more = true;
             break;
         }
@@ -167,7 +167,7 @@ async fn watch(
             return;
         }
         let read = || ready(changes(&api.image(), &state, reader.as_ref(), &request, seen));
-        let replies = match api.mending(read).await {
+        let replies = match api.read_with_repair(read).await {
             Ok(replies) => replies,
             Err(status) => {
                 let _ = out.send(Err(status)).await;
@@ -189,7 +189,7 @@ async fn watch(
                 let _ = out.send(Err(status)).await;
                 return;
             }
-            () = tokio::time::sleep(PROGRESS), if told < seen => {
+            () = tokio::time::sleep(PROGRESS_INTERVAL), if told < seen => {
                 told = seen;
                 if out.send(Ok(v1::WatchReply { events: Vec::new(), revision: seen.0 })).await.is_err() {
                     return;
@@ -206,7 +206,7 @@ fn changes(
     reader: Option<&Person>,
     request: &v1::WatchRequest,
     seen: Revision,
-) -> Result<Vec<v1::WatchReply>, Unread> {
+) -> Result<Vec<v1::WatchReply>, HistoryReadError> {
     let Ok(events) = state.events_since(seen) else { return Ok(Vec::new()) };
     let wanted = |key: &str| if request.prefix { key.starts_with(&request.key) } else { key == request.key };
     with_history(state, image, reader, |keyspace| {

@@ -10,12 +10,12 @@ use tonic::Status;
 use super::Api;
 use super::operate::Author;
 use crate::leader::LeaderContext;
-use crate::leader::keeper::HEARTBEAT_MS;
+use crate::leader::keeper::HEARTBEAT_INTERVAL_MS;
 use crate::machines::has_old_agent;
 
-const _: () = assert!(proto::lease::UNLIMITED_MS == statemachine::settings::UNLIMITED_LEASE_MS);
+const _: () = assert!(proto::lease::UNLIMITED_MS == statemachine::settings::UNLIMITED_LEASE_TTL_MS);
 
-const LEASES_PER_COMMAND: usize = 4_096;
+const MAX_LEASES_PER_COMMAND: usize = 4_096;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Api {
@@ -24,7 +24,7 @@ impl Api {
         if !state.meta.allows_lease(ttl_ms) {
             return Err(error::invalid_fields(&[("lease".into(), "must be 10 s to 24 h, or unlimited".into())]));
         }
-        let unheard = context.unheard(&state);
+        let unheard = context.silent_nodes(&state);
         let ignores =
             |id: &NodeId| unheard.contains(id) || state.nodes.get(id).is_none_or(|it| has_old_agent(&it.value));
         let (mut tokens, mut skipped) = (Vec::new(), BTreeSet::new());
@@ -35,7 +35,7 @@ impl Api {
                 false => skipped.extend(ignoring.map(|node| state.node_name(node).to_owned())),
             }
         }
-        for tokens in tokens.chunks(LEASES_PER_COMMAND) {
+        for tokens in tokens.chunks(MAX_LEASES_PER_COMMAND) {
             self.commit(None, author.actor(), Command::ExtendLeases { tokens: tokens.to_vec(), ttl_ms }).await?;
         }
         let change = format!("{} extended to at least {}", tokens.len(), proto::json::spelled(ttl_ms));
@@ -54,9 +54,9 @@ impl Api {
 /// Returns the nodes that send no heartbeat within two intervals.
 async fn await_heartbeats(context: &LeaderContext, mut nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let began_ms = context.now_ms();
-    while !nodes.is_empty() && context.now_ms() - began_ms < 2 * HEARTBEAT_MS {
+    while !nodes.is_empty() && context.now_ms() - began_ms < 2 * HEARTBEAT_INTERVAL_MS {
         let now_ms = context.now_ms();
-        nodes.retain(|node| context.keeper().heard_ms_ago(*node, now_ms).is_none_or(|ago| ago >= now_ms - began_ms));
+        nodes.retain(|node| context.lease_tracker().heard_ms_ago(*node, now_ms).is_none_or(|ago| ago >= now_ms - began_ms));
         // After the last heartbeat, this lets its response reach the agent.
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -19,7 +19,7 @@ impl v1::locks_server::Locks for Api {
         &self,
         request: Request<v1::OpenSessionRequest>,
     ) -> Result<Response<v1::OpenSessionReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let id = requests::request_id(&request.request_id)?;
         let owner = requests::user(person.as_ref(), &request.owner)?;
         if !TTL_MS.contains(&request.ttl_ms) {
@@ -31,7 +31,7 @@ impl v1::locks_server::Locks for Api {
     }
 
     async fn keep_alive(&self, request: Request<v1::KeepAliveRequest>) -> Result<Response<v1::KeepAliveReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let ttl_ms = self.extend_session(person.as_ref(), SessionId(request.session_id)).await?;
         Ok(Response::new(v1::KeepAliveReply { ttl_ms }))
     }
@@ -40,14 +40,14 @@ impl v1::locks_server::Locks for Api {
         &self,
         request: Request<v1::EndSessionRequest>,
     ) -> Result<Response<v1::EndSessionReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let id = requests::request_id(&request.request_id)?;
         self.finish_session(Some(id), person.as_ref(), SessionId(request.session_id)).await?;
         Ok(Response::new(v1::EndSessionReply {}))
     }
 
     async fn acquire(&self, request: Request<v1::AcquireRequest>) -> Result<Response<v1::AcquireReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let id = requests::request_id(&request.request_id)?;
         self.check_session(person.as_ref(), SessionId(request.session_id))?;
         let command = Command::Acquire { session: SessionId(request.session_id), name: request.name };
@@ -73,7 +73,7 @@ impl v1::locks_server::Locks for Api {
     }
 
     async fn release(&self, request: Request<v1::ReleaseRequest>) -> Result<Response<v1::ReleaseReply>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let id = requests::request_id(&request.request_id)?;
         self.check_session(person.as_ref(), SessionId(request.session_id))?;
         let command = Command::Unlock { session: SessionId(request.session_id), name: request.name };
@@ -93,7 +93,7 @@ impl Api {
         match self.commit(id, owner, command).await?.stored()? {
             StoredReply::Session(session) => {
                 if let Some(context) = self.board.context() {
-                    context.keeper().hear_session(session, context.now_ms());
+                    context.lease_tracker().hear_session(session, context.now_ms());
                 }
                 Ok(session)
             }
@@ -108,7 +108,7 @@ impl Api {
         let received_ms = context.now_ms();
         context.check_quorum().await.map_err(|error| status::not_read(self, error))?;
         let state = self.replica.state();
-        let mut keeper = context.keeper();
+        let mut keeper = context.lease_tracker();
         if !keeper.session_alive(&state, session) {
             return Err(error::refusal(reason::SESSION_UNKNOWN, format!("session {session} has ended")));
         }

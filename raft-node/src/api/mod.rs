@@ -50,61 +50,61 @@ pub mod words;
 use std::sync::Arc;
 
 use proto::{Secret, error, v1};
-use scheduling::tables::Tables;
+use scheduling::tables::BandwidthCache;
 use statemachine::command::Command;
 use statemachine::record::StoredReply;
 use statemachine::{Cmd, NodeId, Outcome, Reply, RequestId, State};
 use tokio::sync::Mutex;
 use tonic::Status;
 
-use crate::leader::{Board, LeaderContext};
-use crate::proposer::Answer;
+use crate::leader::{LeaderHandle, LeaderContext};
+use crate::proposer::ProposeResult;
 use crate::replica::Replica;
 
-use roll::Roll;
-pub use server::{Served, serve};
-use touch::Touch;
+use roll::MemberList;
+pub use server::{ServerHandle, serve};
+use touch::QuorumMonitor;
 
 /// About the most that a reply with many parts holds; clients take 16 MiB.
-const REPLY_BYTES: usize = 4 << 20;
+const MAX_REPLY_BYTES: usize = 4 << 20;
 
 /// Shared by all services of one replica.
 #[derive(Clone)]
 pub struct Api {
     pub replica: Replica,
-    pub board: Board,
+    pub board: LeaderHandle,
     /// Secret that agents and replicas show when they join.
     pub join_token: Secret,
     /// The cluster's id in hex.
     cluster: Arc<str>,
-    roll: Roll,
-    pub touch: Touch,
-    tables: Tables,
-    outlooks: why::Outlooks,
-    orders: jobs::Orders,
-    overviews: overview::Overviews,
-    silence: silence::Silence,
-    refusals: refusals::Refusals,
-    readings: permits::Readings,
-    hopeless: hopeless::Hopeless,
-    figures: metrics::Figures,
-    links: federation::Links,
+    roll: MemberList,
+    pub touch: QuorumMonitor,
+    tables: BandwidthCache,
+    outlooks: why::EstimateCache,
+    orders: jobs::OrderCache,
+    overviews: overview::OverviewCache,
+    silence: silence::LeaderView,
+    refusals: refusals::DeniedCalls,
+    readings: permits::AuditedReads,
+    hopeless: hopeless::FeasibilityCache,
+    figures: metrics::MetricsState,
+    links: federation::PartnerLinks,
     /// Locked while a whole state is verified: this takes a core for seconds, and any client may ask for it.
     judging: Arc<Mutex<()>>,
 }
 
 impl Api {
-    pub fn new(replica: Replica, board: Board, join_token: impl Into<Secret>) -> Self {
+    pub fn new(replica: Replica, board: LeaderHandle, join_token: impl Into<Secret>) -> Self {
         let cluster = replica.cluster().to_string().into();
         let (tables, outlooks, silence, refusals, readings, hopeless, figures, judging) = Default::default();
-        let roll = Roll::new(replica.clone());
+        let roll = MemberList::new(replica.clone());
         Self {
             replica,
             board,
             join_token: join_token.into(),
             cluster,
             roll,
-            touch: Touch::default(),
+            touch: QuorumMonitor::default(),
             tables,
             outlooks,
             orders: Default::default(),
@@ -145,7 +145,7 @@ impl Api {
         self.committed(answers.and_then(|mut answers| answers.swap_remove(0).0))
     }
 
-    fn committed(&self, answer: Answer) -> Result<Committed, Status> {
+    fn committed(&self, answer: ProposeResult) -> Result<Committed, Status> {
         let (outcome, revision) = answer.map_err(|error| status::not_proposed(self, error))?;
         match outcome {
             Outcome::Done(reply) => Ok(Committed { reply, replayed: false, revision }),

@@ -4,28 +4,28 @@ use std::collections::HashMap;
 
 use proto::v1;
 use statemachine::State;
-use statemachine::apply::RANKS_PER_NODE;
-use statemachine::command::{NewGpus, NewNeeds};
+use statemachine::apply::MAX_RANKS_PER_NODE;
+use statemachine::command::{NewGpus, RequirementsUpdate};
 use statemachine::record::{Body, Job};
 use statemachine::spec::JobSpec;
 use tonic::Status;
 
-use super::requests::Fields;
-use super::spec::{self, RANK_CORES, RANK_GPUS};
+use super::requests::FieldErrors;
+use super::spec::{self, MAX_RANK_CORES, MAX_RANK_GPUS};
 
-pub(super) fn read(needs: v1::NewNeeds) -> Result<Box<NewNeeds>, Status> {
-    let mut fields = Fields::default();
+pub(super) fn read(needs: v1::NewNeeds) -> Result<Box<RequirementsUpdate>, Status> {
+    let mut fields = FieldErrors::default();
     let gpus = gpus(&needs, &mut fields);
     let constraint = needs
         .constraint
         .and_then(|text| text.parse().map_err(|what: String| fields.refuse("shape.constraint", what)).ok());
-    let read = NewNeeds {
+    let read = RequirementsUpdate {
         gpus,
         ranks_per_node: needs
             .ranks_per_node
-            .map(|ranks| fields.narrow("shape.ranks_per_node", ranks.max(1), RANKS_PER_NODE.into())),
+            .map(|ranks| fields.narrow("shape.ranks_per_node", ranks.max(1), MAX_RANKS_PER_NODE.into())),
         gpu_types: needs.gpu_types.map(|types| types.names.iter().map(|slug| slug.to_ascii_lowercase()).collect()),
-        cores_per_rank: needs.cores_per_rank.map(|cores| fields.narrow("shape.cores_per_rank", cores, RANK_CORES)),
+        cores_per_rank: needs.cores_per_rank.map(|cores| fields.narrow("shape.cores_per_rank", cores, MAX_RANK_CORES)),
         mem_mib_per_rank: needs.mem_mib_per_rank,
         constraint,
         labels: needs.labels.into_iter().collect(),
@@ -36,10 +36,10 @@ pub(super) fn read(needs: v1::NewNeeds) -> Result<Box<NewNeeds>, Status> {
     fields.done(Box::new(read))
 }
 
-fn gpus(needs: &v1::NewNeeds, fields: &mut Fields) -> Option<NewGpus> {
+fn gpus(needs: &v1::NewNeeds, fields: &mut FieldErrors) -> Option<NewGpus> {
     const FIELD: &str = "shape.gpus_per_rank";
     let Some(least) = needs.gpus else {
-        return needs.gpus_per_node.map(|count| NewGpus::OnEach(fields.narrow(FIELD, count, RANK_GPUS)));
+        return needs.gpus_per_node.map(|count| NewGpus::OnEach(fields.narrow(FIELD, count, MAX_RANK_GPUS)));
     };
     if needs.gpus_per_node.is_some() {
         fields.refuse("gpus_per_node", "set beside gpus; name one of them");

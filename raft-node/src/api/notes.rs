@@ -12,7 +12,7 @@ use tonic::Status;
 use super::Api;
 
 /// How long another replica waits for the leader.
-const PATIENCE: Duration = Duration::from_secs(5);
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a record is retried while there is no leader.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -65,7 +65,7 @@ impl Api {
     async fn pass_note(&self, note: v1::NoteRequest) -> Result<(), Status> {
         let transport = self.to_leader()?;
         let call = async { AuditClient::new(transport).note(note).await };
-        let answer = tokio::time::timeout(PATIENCE, call).await;
+        let answer = tokio::time::timeout(FORWARD_TIMEOUT, call).await;
         answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the leader does not answer"))).map(drop)
     }
 }

@@ -9,7 +9,7 @@ use statemachine::audit::Draft;
 use statemachine::command::Command;
 use statemachine::{Cmd, NodeId, RequestId};
 use tonic::{Request, Status};
-use trust::{Met, Role, Via};
+use trust::{PeerInfo, Role, Via};
 
 use super::{Api, Committed};
 use crate::people::Person;
@@ -17,7 +17,7 @@ use crate::people::Person;
 /// The actor in the replicated log where no name is known.
 const ACTOR: &str = "operator";
 /// Longest name that is logged, in characters.
-const NAME: usize = 64;
+const MAX_NAME_CHARS: usize = 64;
 
 /// The author of a change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,12 +31,12 @@ pub(super) struct Author {
 }
 
 impl Author {
-    pub(super) fn of<T>(request: &Request<T>) -> Self {
+    pub(super) fn from_request<T>(request: &Request<T>) -> Self {
         let said = |key: &str| {
             let text = request.metadata().get(key).and_then(|value| value.to_str().ok()).unwrap_or_default();
-            text.chars().take(NAME).collect::<String>()
+            text.chars().take(MAX_NAME_CHARS).collect::<String>()
         };
-        let met = request.extensions().get::<Met>();
+        let met = request.extensions().get::<PeerInfo>();
         let from = met.and_then(|met| met.from).map(|addr| addr.ip().to_canonical());
         let person = request.extensions().get::<Person>().cloned();
         // In a secure cluster only replicas pass calls on, and only there the accounts of callers are known.
@@ -93,7 +93,7 @@ impl Display for Author {
 
 impl Api {
     /// Commits an operator's command, and logs what it changed.
-    pub(super) async fn operate(&self, author: &Author, id: RequestId, body: Command) -> Result<Committed, Status> {
+    pub(super) async fn commit_operator_change(&self, author: &Author, id: RequestId, body: Command) -> Result<Committed, Status> {
         self.operate_before(author, id, body, None).await
     }
 
@@ -106,12 +106,12 @@ impl Api {
         behind: Option<(NodeId, Command)>,
     ) -> Result<Committed, Status> {
         // A repeated request changes nothing, and neither may what is behind it.
-        let behind = behind.filter(|_| !self.replica.look(|state| state.requests.contains(&id)));
+        let behind = behind.filter(|_| !self.replica.with_state(|state| state.requests.contains(&id)));
         let actor = author.actor();
-        let draft = self.replica.look(|state| Draft::of(state, &actor, &body));
+        let draft = self.replica.with_state(|state| Draft::begin(state, &actor, &body));
         let done = self.commit_before(Cmd { request: Some(id), actor, body }, behind).await?;
         let draft = draft.filter(|_| !done.replayed);
-        if let Some((subject, change)) = draft.and_then(|draft| self.replica.look(|state| draft.told(state))) {
+        if let Some((subject, change)) = draft.and_then(|draft| self.replica.with_state(|state| draft.describe(state))) {
             author.log(&format!("{subject}: {change}"));
         }
         Ok(done)
@@ -137,8 +137,8 @@ mod tests {
             let mut request = Request::new(());
             request.metadata_mut().insert(CALLER, "10.77.0.9".parse().expect("plain ASCII"));
             let from = from.map(|from| (from, 7401).into());
-            request.extensions_mut().insert(Met { from, via, key: None, account });
-            Author::of(&request).to_string()
+            request.extensions_mut().insert(PeerInfo { from, via, key: None, account });
+            Author::from_request(&request).to_string()
         };
         for via in [Via::Plain, Via::Tls(Some(Role::Replica))] {
             assert_eq!(passed_on(via, None), ", from 10.77.0.9 through 10.77.0.31");

@@ -6,7 +6,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use proto::v1::{self, GpuState};
-use scheduling::Outlook;
+use scheduling::Forecast;
 use statemachine::record::{GpuHealth, Node, NodeAdmin, PartState, Role};
 use statemachine::state::TimerKind;
 use statemachine::{NodeId, State, UserId};
@@ -15,34 +15,34 @@ use tokio::time::MissedTickBehavior;
 use tonic::{Request, Response, Status};
 
 use super::Api;
-use super::chosen::List;
-use super::cluster::hidden;
-use crate::people::{By, Person};
+use super::chosen::ListQuery;
+use super::cluster::hidden_nodes;
+use crate::people::{AuthMethod, Person};
 
-/// An overview is reused for `REST` times as long as it took, within these bounds.
-const REST: u32 = 50;
-const FRESH: Duration = Duration::from_secs(1);
-const STALE: Duration = Duration::from_secs(10);
+/// An overview is reused for `CACHE_TTL_FACTOR` times as long as it took, within these bounds.
+const CACHE_TTL_FACTOR: u32 = 50;
+const MIN_CACHE_TTL: Duration = Duration::from_secs(1);
+const MAX_CACHE_TTL: Duration = Duration::from_secs(10);
 /// Jobs of each of its two lists.
-const JOBS: usize = 100;
+const MAX_LISTED_JOBS: usize = 100;
 /// The trend has so many points, so far apart.
-const POINTS: usize = 24 * 60;
-const APART: Duration = Duration::from_secs(60);
+const MAX_TREND_POINTS: usize = 24 * 60;
+const TREND_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The newest overview of this replica, and its trend. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Overviews {
+pub(super) struct OverviewCache {
     /// Locked while one is made: other callers wait for it.
-    newest: Arc<Mutex<Option<Made>>>,
+    newest: Arc<Mutex<Option<CachedOverview>>>,
     trend: Arc<std::sync::Mutex<VecDeque<v1::TrendPoint>>>,
 }
 
-struct Made {
+struct CachedOverview {
     overview: v1::Overview,
     until: Instant,
 }
 
-impl Overviews {
+impl OverviewCache {
     fn trend(&self) -> MutexGuard<'_, VecDeque<v1::TrendPoint>> {
         self.trend.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -77,20 +77,20 @@ fn not_made(error: tokio::task::JoinError) -> Status {
 impl Api {
     /// Notes a point each minute, without end.
     pub(super) async fn note_trend(self) {
-        let mut minutes = tokio::time::interval_at(tokio::time::Instant::now() + APART, APART);
+        let mut minutes = tokio::time::interval_at(tokio::time::Instant::now() + TREND_INTERVAL, TREND_INTERVAL);
         minutes.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             minutes.tick().await;
             let point = point(&self.state_now());
             let mut trend = self.overviews.trend();
-            if trend.len() == POINTS {
+            if trend.len() == MAX_TREND_POINTS {
                 trend.pop_front();
             }
             trend.push_back(point);
         }
     }
 
-    async fn make_overview(&self) -> Result<Made, Status> {
+    async fn make_overview(&self) -> Result<CachedOverview, Status> {
         self.ask_for_silence().await;
         let (state, began, api) = (self.state_now(), Instant::now(), self.clone());
         let outlook = match state.index.queue.is_empty() {
@@ -99,15 +99,15 @@ impl Api {
         };
         // Off the threads that serve calls: there may be ten thousand machines.
         let overview = tokio::task::spawn_blocking(move || api.overview(&state, &outlook)).await.map_err(not_made)?;
-        Ok(Made { overview, until: Instant::now() + (began.elapsed() * REST).clamp(FRESH, STALE) })
+        Ok(CachedOverview { overview, until: Instant::now() + (began.elapsed() * CACHE_TTL_FACTOR).clamp(MIN_CACHE_TTL, MAX_CACHE_TTL) })
     }
 
-    fn overview(&self, state: &State, outlook: &Arc<Outlook>) -> v1::Overview {
-        let stranger = Person { name: String::new(), role: Role::None, by: By::Account };
-        let list = List { state, reader: Some(&stranger), filter: Default::default(), ended: false, brief: true };
-        let [running, waiting] = self.heads(&list, JOBS, outlook);
+    fn overview(&self, state: &State, outlook: &Arc<Forecast>) -> v1::Overview {
+        let stranger = Person { name: String::new(), role: Role::None, by: AuthMethod::Account };
+        let list = ListQuery { state, reader: Some(&stranger), filter: Default::default(), ended: false, brief: true };
+        let [running, waiting] = self.heads(&list, MAX_LISTED_JOBS, outlook);
         let now = point(state);
-        let (machines, users) = machines(state, &self.unheard(state));
+        let (machines, users) = machines(state, &self.silent_nodes(state));
         v1::Overview {
             stamp: proto::request_id(),
             now_unix_ms: now.unix_ms,
@@ -116,7 +116,7 @@ impl Api {
             users,
             running: Some(glance(state.leases.len() as u64, running)),
             waiting: Some(glance(now.waiting_jobs, waiting)),
-            hopeless: outlook.reasons().filter(|reason| reason.is_hopeless()).count() as u64,
+            hopeless: outlook.reasons().filter(|reason| reason.is_infeasible()).count() as u64,
             trend: self.overviews.trend().iter().copied().chain([now]).collect(),
         }
     }
@@ -157,7 +157,7 @@ pub(super) fn gpu_states(state: &State, id: NodeId, node: &Node, is_silent: bool
 }
 
 fn machines(state: &State, unheard: &BTreeSet<NodeId>) -> (Vec<v1::MachineGlance>, Vec<v1::UserGlance>) {
-    let hidden = hidden(state, unheard);
+    let hidden = hidden_nodes(state, unheard);
     let shown = state.nodes.iter().filter(|(id, _)| !hidden.contains(id));
     let mut machines: Vec<_> = shown.map(|(id, node)| machine(state, *id, &node.value, unheard.contains(id))).collect();
     let users = note_holders(state, &mut machines);

@@ -7,7 +7,7 @@ use futures::{Stream, StreamExt};
 use proto::error::invalid_fields;
 use proto::{error, reason, v1};
 use statemachine::command::Command;
-use statemachine::people::{ACCOUNTS, CreateToken, NEWCOMERS, few};
+use statemachine::people::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY, abbreviate_names};
 use statemachine::record::{AccessToken, Role};
 use statemachine::{Cmd, JobId, RequestId, SessionId, State, TenantId, UserId};
 use tokio_stream::wrappers::ReceiverStream;
@@ -16,12 +16,12 @@ use tonic::{Request, Response, Status};
 use super::operate::Author;
 use super::requests::request_id;
 use super::{Api, Committed, status};
-use crate::people::{By, Person, explained};
+use crate::people::{AuthMethod, Person, explain_rejection};
 
 /// Longest life of a token, in ms: ten years.
-pub(super) const LASTS_MS: u64 = 3_650 * 24 * 3_600_000;
+pub(super) const MAX_TOKEN_TTL_MS: u64 = 3_650 * 24 * 3_600_000;
 /// Time between two looks at whether a stream's reader may still read.
-const LOOKS_AGAIN: Duration = Duration::from_secs(1);
+const REAUTHORIZE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The person behind a call, as the layer in front of the services proved it.
 fn person<T>(request: &Request<T>) -> Result<Person, Status> {
@@ -31,7 +31,7 @@ fn person<T>(request: &Request<T>) -> Result<Person, Status> {
 
 /// A token or pass that leaks must not live on in tokens made with it.
 fn check_tokens_maker(person: &Person) -> Result<(), Status> {
-    if !matches!(person.by, By::Account | By::Key) && person.role < Role::Admin {
+    if !matches!(person.by, AuthMethod::Account | AuthMethod::Key) && person.role < Role::Admin {
         let what = format!(
             "you are {person}: a token changes no tokens, unless it is an admin's; on a replica's machine your account \
              does, with ARES_TOKEN= before the command"
@@ -75,13 +75,13 @@ pub(super) fn check_rights(
         return Ok(());
     }
     let viewer = if is_viewer { ", with a viewer's rights alone" } else { "" };
-    let (owner, told) = (state.user_name(user), few(able()));
+    let (owner, told) = (state.user_name(user), abbreviate_names(able()));
     let text = format!("job {job} is {owner}'s, and you are {person}{viewer}: {what} takes {told} or an operator");
     Err(error::refusal(reason::NOT_OWNER, text))
 }
 
 /// A stream of answers.
-pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Api {
     /// Ends a stream soon after its reader's token or role has ended.
@@ -89,12 +89,12 @@ impl Api {
         &self,
         person: Option<Person>,
         answers: ReceiverStream<Result<T, Status>>,
-    ) -> Answers<T> {
+    ) -> ResponseStream<T> {
         let Some(person) = person else { return Box::pin(answers) };
         let replica = self.replica.clone();
         let ended = async move {
             while replica.look_now(|state, now_ms| person.is_known(state, now_ms)) {
-                tokio::time::sleep(LOOKS_AGAIN).await;
+                tokio::time::sleep(REAUTHORIZE_INTERVAL).await;
             }
         };
         Box::pin(answers.take_until(ended))
@@ -102,16 +102,16 @@ impl Api {
 
     async fn commit_by(&self, person: &Person, id: RequestId, body: Command) -> Result<Committed, Status> {
         let done = self.commit(Some(id), person.name.clone(), body).await;
-        done.map_err(|refusal| explained(refusal, Some(person)))
+        done.map_err(|refusal| explain_rejection(refusal, Some(person)))
     }
 
     /// The command, limited to the role of the caller's credential.
     pub(super) fn restricted(&self, person: Option<&Person>, mut cmd: Cmd) -> Result<Cmd, Status> {
         let Some(Person { role, .. }) = person else { return Ok(cmd) };
-        if let Err(rejection) = self.replica.look(|state| state.restrict_to(*role, &mut cmd)) {
+        if let Err(rejection) = self.replica.with_state(|state| state.restrict_to(*role, &mut cmd)) {
             // A follower's state may be stale.
             self.context()?;
-            return Err(explained(status::rejected(&rejection), person));
+            return Err(explain_rejection(status::rejected(&rejection), person));
         }
         Ok(cmd)
     }
@@ -121,7 +121,7 @@ impl Api {
     pub(super) fn check_owner(&self, person: Option<&Person>, job: JobId) -> Result<(), Status> {
         let Some(person) = person.filter(|person| person.role < Role::Operator) else { return Ok(()) };
         self.context()?;
-        self.replica.look(|state| {
+        self.replica.with_state(|state| {
             let of_array = state.unbegun_task(job).map_or(job, |(array, _)| array);
             let Some(found) = state.jobs.get(&of_array) else {
                 let is_to_come = job.0 >= state.meta.next_job;
@@ -138,10 +138,10 @@ impl Api {
     /// The same for a session, whose owner never changes either.
     pub(super) fn check_session(&self, person: Option<&Person>, session: SessionId) -> Result<(), Status> {
         // A stream of keep-alives can outlive the role that it began with.
-        let role = |person: &Person| person.role.min(self.replica.look(|state| state.role_of(&person.name)));
+        let role = |person: &Person| person.role.min(self.replica.with_state(|state| state.role_of(&person.name)));
         let Some(person) = person.filter(|person| role(person) < Role::Operator) else { return Ok(()) };
         self.context()?;
-        self.replica.look(|state| match state.sessions.get(&session) {
+        self.replica.with_state(|state| match state.sessions.get(&session) {
             None if session.0 >= state.meta.next_session => {
                 Err(error::refusal(reason::SESSION_UNKNOWN, format!("there is no session {session}")))
             }
@@ -165,19 +165,19 @@ impl v1::people_server::People for Api {
         let person = person(&request)?;
         let state = self.read(request.into_inner().read).await?;
         let shown = |name: &str, role: Role| v1::Person { name: name.to_owned(), role: role.name().to_owned() };
-        let named = state.people.iter().filter(|(name, _)| *name != NEWCOMERS);
+        let named = state.people.iter().filter(|(name, _)| *name != DEFAULT_ROLE_KEY);
         Ok(Response::new(v1::ListPeopleReply {
             people: named.map(|(name, known)| shown(name, known.role)).collect(),
-            newcomers: state.role_of(NEWCOMERS).name().to_owned(),
+            newcomers: state.role_of(DEFAULT_ROLE_KEY).name().to_owned(),
             you: Some(shown(&person.name, person.role)),
         }))
     }
 
     async fn set_person(&self, request: Request<v1::SetPersonRequest>) -> Result<Response<v1::SetPersonReply>, Status> {
-        let (person, author) = (person(&request)?, Author::of(&request));
+        let (person, author) = (person(&request)?, Author::from_request(&request));
         let v1::SetPersonRequest { request_id: id, name, role: wanted } = request.into_inner();
         let (id, role) = (request_id(&id)?, role(&wanted)?);
-        let told = if name == NEWCOMERS { "newcomers".to_owned() } else { format!("person {name}") };
+        let told = if name == DEFAULT_ROLE_KEY { "newcomers".to_owned() } else { format!("person {name}") };
         let done = self.commit_by(&person, id, Command::SetPerson { name, role }).await?;
         if !done.replayed {
             author.log(&format!("{told}: role {}", role.name()));
@@ -201,7 +201,7 @@ impl v1::people_server::People for Api {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenReply>, Status> {
-        let (person, author) = (person(&request)?, Author::of(&request));
+        let (person, author) = (person(&request)?, Author::from_request(&request));
         check_tokens_maker(&person)?;
         let authority = self.authority()?;
         let (ca, ca_certificate) = (authority.ca().to_string(), authority.pem());
@@ -210,7 +210,7 @@ impl v1::people_server::People for Api {
         let id = request_id(&id)?;
         let wrong = |field: &str, what: &str| invalid_fields(&[(field.to_owned(), what.to_owned())]);
         let secret: [u8; 32] = secret_hash.as_ref().try_into().map_err(|_| wrong("secret_hash", "it has 32 bytes"))?;
-        if !(1..=LASTS_MS).contains(&lasts_ms) {
+        if !(1..=MAX_TOKEN_TTL_MS).contains(&lasts_ms) {
             return Err(wrong("lasts_ms", "above zero, and at most ten years"));
         }
         if user == ACCOUNTS {
@@ -218,7 +218,7 @@ impl v1::people_server::People for Api {
         }
         let user = if user.is_empty() { person.name.clone() } else { user };
         let name = if name.is_empty() { format!("{user}-{}", &proto::hex::encode(&secret)[..8]) } else { name };
-        let own = || self.replica.look(|state| state.role_of(&user));
+        let own = || self.replica.with_state(|state| state.role_of(&user));
         let role = if wanted.is_empty() { own() } else { role(&wanted)? };
         let create = CreateToken { name: name.clone(), user: user.clone(), secret, role, lasts_ms };
         let done = self.commit_by(&person, id, Command::CreateToken(create)).await?;
@@ -234,9 +234,9 @@ impl v1::people_server::People for Api {
         &self,
         request: Request<v1::RevokeTokenRequest>,
     ) -> Result<Response<v1::RevokeTokenReply>, Status> {
-        let (person, author) = (person(&request)?, Author::of(&request));
+        let (person, author) = (person(&request)?, Author::from_request(&request));
         let v1::RevokeTokenRequest { request_id: id, name } = request.into_inner();
-        if !matches!(&person.by, By::Token(own, _) if *own == name) {
+        if !matches!(&person.by, AuthMethod::Token(own, _) if *own == name) {
             check_tokens_maker(&person)?;
         }
         let done = self.commit_by(&person, request_id(&id)?, Command::RevokeToken { name: name.clone() }).await?;

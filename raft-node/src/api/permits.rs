@@ -12,21 +12,21 @@ use statemachine::{JobId, State, TenantId, UserId};
 use tonic::Status;
 
 use super::Api;
-use super::history::Unread;
+use super::history::HistoryReadError;
 use super::people::check_rights;
 use crate::people::Person;
 
 /// How long a reader may go on with a job's output before the audit log tells of it again.
-const TOLD_FOR: Duration = Duration::from_secs(3_600);
+const READ_AUDIT_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Readers of the output of others' jobs, and when the audit log was told of each.
 #[derive(Clone, Default)]
-pub(super) struct Readings(Arc<Mutex<BTreeMap<(String, JobId), Instant>>>);
+pub(super) struct AuditedReads(Arc<Mutex<BTreeMap<(String, JobId), Instant>>>);
 
-impl Readings {
+impl AuditedReads {
     fn is_new(&self, reader: &str, job: JobId) -> bool {
         let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|_, at| at.elapsed() < TOLD_FOR);
+        told.retain(|_, at| at.elapsed() < READ_AUDIT_INTERVAL);
         let key = (reader.to_owned(), job);
         let is_new = !told.contains_key(&key);
         if is_new {
@@ -41,7 +41,7 @@ impl Api {
     pub(super) async fn note_reader(&self, reader: Option<&Person>, job: JobId) -> Result<(), Status> {
         let Some(reader) = reader else { return Ok(()) };
         let state = self.replica.state();
-        let Some((user, _)) = self.mending(|| ready(self.whose(&state, job))).await? else { return Ok(()) };
+        let Some((user, _)) = self.read_with_repair(|| ready(self.whose(&state, job))).await? else { return Ok(()) };
         let owner = state.user_name(user);
         if owner != reader.name && self.readings.is_new(&reader.name, job) {
             self.record(reader.name.as_str(), format!("job {job} of {owner}"), "its output was opened");
@@ -59,7 +59,7 @@ impl Api {
             return Ok(());
         }
         let reader = Person { role, ..reader.clone() };
-        match self.mending(|| ready(self.whose(&state, job))).await? {
+        match self.read_with_repair(|| ready(self.whose(&state, job))).await? {
             Some(whose) => check_rights(&state, &reader, job, whose, "its output"),
             None => Ok(()),
         }
@@ -126,7 +126,7 @@ impl Api {
     }
 
     /// The user and the tenant of a job. `None` for a task of an ended array that never started: it has no output.
-    fn whose(&self, state: &State, id: JobId) -> Result<Option<(UserId, TenantId)>, Unread> {
+    fn whose(&self, state: &State, id: JobId) -> Result<Option<(UserId, TenantId)>, HistoryReadError> {
         let of_array = state.unbegun_task(id).map_or(id, |(array, _)| array);
         if let Some(job) = state.jobs.get(&of_array) {
             return Ok(Some((job.value.user, job.value.tenant)));

@@ -29,16 +29,16 @@ impl Api {
     pub(super) async fn commit_history(&self, mut page: History) -> Result<(), Status> {
         let commit = |page: &History| self.commit(None, format!("node {}", page.node), Command::History(page.clone()));
         let is_last = std::mem::take(&mut page.is_last);
-        self.replica.look(|state| page.parts.retain(|part| state.is_interested_in(part)));
+        self.replica.with_state(|state| page.parts.retain(|part| state.is_interested_in(part)));
         while !page.parts.is_empty() {
             // A command begins a limited number of array tasks, and skips the parts of the others.
-            let is_complete = self.replica.look(|state| !page.parts.iter().any(|part| state.needs_task_for(part)));
+            let is_complete = self.replica.with_state(|state| !page.parts.iter().any(|part| state.needs_task_for(part)));
             commit(&page).await?;
             if is_complete {
                 page.parts.clear();
             }
         }
-        if is_last && self.replica.look(|state| state.awaited_nodes().any(|node| node == page.node)) {
+        if is_last && self.replica.with_state(|state| state.awaited_nodes().any(|node| node == page.node)) {
             commit(&History { is_last, ..page }).await?;
         }
         Ok(())

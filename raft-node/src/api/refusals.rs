@@ -11,24 +11,24 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use proto::client::{CALLER, PROVEN, USER};
 use proto::{Failure, Rpc, reason};
-use statemachine::people::few;
+use statemachine::people::abbreviate_names;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Request, Response, Uri};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 use tower::Service;
-use trust::Met;
+use trust::PeerInfo;
 
 use super::Api;
 use super::operate::Author;
-use crate::people::Shown;
+use crate::people::PresentedCredentials;
 
 /// Time between two records of the same caller and reason.
-const EVERY: Duration = Duration::from_secs(60);
+const RECORD_INTERVAL: Duration = Duration::from_secs(60);
 /// How often it is looked for something to tell.
-const LOOKS: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Callers and reasons that are counted apart; all others are counted together. In an open cluster names cost nothing.
-const APART: usize = 256;
+const MAX_COUNTERS: usize = 256;
 
 /// Metadata that tells whose call it is.
 const TELLING: [&str; 4] = [BEARER, PROVEN, USER, CALLER];
@@ -36,7 +36,7 @@ const BEARER: &str = "authorization";
 
 /// By caller and reason.
 #[derive(Clone, Default)]
-pub struct Refusals(Arc<Mutex<BTreeMap<(String, &'static str), Count>>>);
+pub struct DeniedCalls(Arc<Mutex<BTreeMap<(String, &'static str), Count>>>);
 
 /// Since the last record.
 #[derive(Default)]
@@ -49,37 +49,37 @@ struct Count {
 }
 
 /// A record: user, subject and change.
-type Told = (String, String, String);
+type DenialRecord = (String, String, String);
 
-impl Refusals {
+impl DeniedCalls {
     fn count(&self, caller: String, reason: &'static str, call: &'static str, from: String) {
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut key = (caller, reason);
-        if seen.len() >= APART && !seen.contains_key(&key) {
+        if seen.len() >= MAX_COUNTERS && !seen.contains_key(&key) {
             key.0 = "others".to_owned();
         }
         let count = seen.entry(key).or_default();
         count.calls += 1;
         count.names.insert(call);
-        if count.from.len() < APART {
+        if count.from.len() < MAX_COUNTERS {
             count.from.insert(from);
         }
     }
 
     /// What is to be told now: the first refusal at once, later ones once a minute.
-    fn due(&self, now: Instant) -> Vec<Told> {
+    fn due(&self, now: Instant) -> Vec<DenialRecord> {
         let mut due = Vec::new();
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.retain(|(caller, reason), count| {
-            if count.told.is_some_and(|told| now.saturating_duration_since(told) < EVERY) {
+            if count.told.is_some_and(|told| now.saturating_duration_since(told) < RECORD_INTERVAL) {
                 return true;
             }
             let Count { calls, names, from, .. } = std::mem::take(count);
             if calls > 0 {
                 let times = if calls == 1 { String::new() } else { format!(" {calls} times") };
-                let change = format!("refused{times}: {reason}, from {}", few(from.iter().map(String::as_str)));
+                let change = format!("refused{times}: {reason}, from {}", abbreviate_names(from.iter().map(String::as_str)));
                 let kind = if names.len() == 1 { "call" } else { "calls" };
-                due.push((caller.clone(), format!("{kind} {}", few(names.into_iter())), change));
+                due.push((caller.clone(), format!("{kind} {}", abbreviate_names(names.into_iter())), change));
                 count.told = Some(now);
             }
             calls > 0
@@ -89,9 +89,9 @@ impl Refusals {
 }
 
 /// Brings the counts into the audit log.
-pub async fn tell(api: Api) {
+pub async fn write_audit_records(api: Api) {
     loop {
-        tokio::time::sleep(LOOKS).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         for (user, subject, change) in api.refusals.due(Instant::now()) {
             api.record(user, subject, change);
         }
@@ -99,13 +99,13 @@ pub async fn tell(api: Api) {
 }
 
 /// What a call shows of its caller, in case it is refused.
-struct Asked {
-    met: Option<Met>,
+struct CallerInfo {
+    met: Option<PeerInfo>,
     telling: [Option<HeaderValue>; TELLING.len()],
     uri: Uri,
 }
 
-impl Asked {
+impl CallerInfo {
     fn by(request: &Request<Body>) -> Self {
         let mut telling = [const { None }; TELLING.len()];
         // A call has few headers: to compare their names costs less than to hash these.
@@ -114,7 +114,7 @@ impl Asked {
                 telling[at].get_or_insert_with(|| value.clone());
             }
         }
-        Self { met: request.extensions().get::<Met>().cloned(), telling, uri: request.uri().clone() }
+        Self { met: request.extensions().get::<PeerInfo>().cloned(), telling, uri: request.uri().clone() }
     }
 
     fn refused(self, api: &Api, reason: &'static str) {
@@ -126,8 +126,8 @@ impl Asked {
         }
         let mut person = None;
         if api.replica.is_secure() {
-            let shown = Shown::by(self.met.as_ref(), &headers);
-            person = api.replica.look_now(|state, now_ms| shown.person(state, now_ms)).ok();
+            let shown = PresentedCredentials::from_request(self.met.as_ref(), &headers);
+            person = api.replica.look_now(|state, now_ms| shown.authenticate(state, now_ms)).ok();
             // There a name counts only if it is proven.
             headers.remove(USER);
         }
@@ -139,7 +139,7 @@ impl Asked {
         if let Some(person) = person {
             request.extensions_mut().insert(person);
         }
-        let author = Author::of(&request);
+        let author = Author::from_request(&request);
         let call = Rpc::at(self.uri.path()).and_then(|rpc| rpc.path().rsplit('/').next()).unwrap_or_default();
         api.refusals.count(author.caller(), reason, call, author.address());
     }
@@ -154,18 +154,18 @@ fn denied(answer: &Response<Body>) -> Option<&'static str> {
 
 /// Counts the refusals of all services behind it.
 #[derive(Clone)]
-pub struct Counted<S> {
+pub struct DenialCounter<S> {
     inner: S,
     api: Arc<Api>,
 }
 
-impl<S> Counted<S> {
+impl<S> DenialCounter<S> {
     pub fn new(inner: S, api: Arc<Api>) -> Self {
         Self { inner, api }
     }
 }
 
-impl<S> Service<Request<Body>> for Counted<S>
+impl<S> Service<Request<Body>> for DenialCounter<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -179,7 +179,7 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let (asked, api) = (Asked::by(&request), self.api.clone());
+        let (asked, api) = (CallerInfo::by(&request), self.api.clone());
         let look = move |answer: &Result<Response<Body>, Infallible>| {
             if let Some(reason) = answer.as_ref().ok().and_then(denied) {
                 asked.refused(&api, reason);
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn a_record_names_the_calls_that_it_counts_and_where_they_came_from() {
-        let refusals = Refusals::default();
+        let refusals = DeniedCalls::default();
         for (call, from) in [("SetPolicy", "10.0.0.9"), ("SetPerson", "10.0.0.8"), ("SetPolicy", "10.0.0.9")] {
             refusals.count("bob".into(), "ROLE_NEEDED", call, from.into());
         }
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn the_first_refusal_is_told_at_once_and_later_ones_once_a_minute() {
-        let (refusals, began) = (Refusals::default(), Instant::now());
+        let (refusals, began) = (DeniedCalls::default(), Instant::now());
         let refuse = |caller: &str, reason| refusals.count(caller.into(), reason, "CancelJob", "10.0.0.9".into());
         let changes = |after_s: u64| {
             let due = refusals.due(began + Duration::from_secs(after_s));
@@ -219,11 +219,11 @@ mod tests {
         assert_eq!(changes(59), [""; 0]);
         assert_eq!(changes(60), ["bob refused 3 times: NOT_OWNER, from 10.0.0.9"]);
         assert_eq!(changes(200), [""; 0]);
-        for caller in 0..APART + 9 {
+        for caller in 0..MAX_COUNTERS + 9 {
             refuse(&caller.to_string(), "NOT_OWNER");
         }
         let many = changes(200);
-        assert_eq!(many.len(), APART + 1);
+        assert_eq!(many.len(), MAX_COUNTERS + 1);
         assert!(many.contains(&"others refused 9 times: NOT_OWNER, from 10.0.0.9".to_owned()), "{many:?}");
     }
 }

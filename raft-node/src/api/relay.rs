@@ -17,13 +17,13 @@ use tonic::body::Body;
 use tonic::codegen::http::header::AUTHORIZATION;
 use tonic::codegen::http::{Request, Response};
 use tower::Service;
-use trust::{Met, Role, Via};
+use trust::{PeerInfo, Role, Via};
 
 use super::Api;
 use crate::people;
 
 /// How long a connection to the leader may take.
-const CONNECTS: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A call that never reached the leader changed nothing there, so the client may try again.
 fn refusal(status: Status) -> Status {
@@ -31,14 +31,14 @@ fn refusal(status: Status) -> Status {
 }
 
 #[derive(Clone)]
-pub struct Relay<S> {
+pub struct LeaderProxy<S> {
     inner: S,
     api: Arc<Api>,
     /// The leader that was last called.
     leader: Arc<Mutex<Option<(String, Channel)>>>,
 }
 
-impl<S> Relay<S> {
+impl<S> LeaderProxy<S> {
     pub fn new(inner: S, api: Arc<Api>) -> Self {
         Self { inner, api, leader: Arc::default() }
     }
@@ -50,7 +50,7 @@ impl<S> Relay<S> {
             return Some(channel.clone());
         }
         let tls = self.api.replica.tls().map(|tls| (tls, Role::Replica));
-        let channel = Channel::lazy(&addr, CONNECTS, tls).ok()?;
+        let channel = Channel::lazy(&addr, CONNECT_TIMEOUT, tls).ok()?;
         *known = Some((addr, channel.clone()));
         Some(channel)
     }
@@ -64,7 +64,7 @@ impl<S> Relay<S> {
 
     /// Whether a client of a secure cluster needs this replica for the call: without TLS it can't reach a leader on
     /// another machine, and without a token that one does not know it.
-    fn is_stuck_here(&self, request: &Request<Body>, met: Option<&Met>) -> bool {
+    fn is_stuck_here(&self, request: &Request<Body>, met: Option<&PeerInfo>) -> bool {
         let is_by_account = people::machine(met).is_none() && !request.headers().contains_key(AUTHORIZATION);
         self.api.replica.is_secure()
             && met.is_some_and(|met| met.via == Via::Plain || met.account.is_some() && is_by_account)
@@ -72,7 +72,7 @@ impl<S> Relay<S> {
     }
 }
 
-impl<S> Service<Request<Body>> for Relay<S>
+impl<S> Service<Request<Body>> for LeaderProxy<S>
 where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
     S::Future: Send + 'static,
@@ -86,11 +86,11 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let met = request.extensions().get::<Met>().cloned();
+        let met = request.extensions().get::<PeerInfo>().cloned();
         let is_asked = request.headers_mut().remove(PASS_ON).is_some() || Self::is_for_any(&request);
         let asks = is_asked || self.is_stuck_here(&request, met.as_ref());
         // This replica refuses the call itself, whichever one leads.
-        let refuses = |met: &Met| self.api.replica.is_secure() && met.via == Via::Exposed;
+        let refuses = |met: &PeerInfo| self.api.replica.is_secure() && met.via == Via::Exposed;
         let asks = asks && !met.as_ref().is_some_and(refuses);
         let Some(mut leader) = asks.then(|| self.leader()).flatten() else {
             return Either::Left(self.inner.call(request));

@@ -7,19 +7,19 @@ use proto::v1::invitations_client::InvitationsClient;
 use proto::v1::{KeyHolder, KeyStage, KeysHeld, KeysOrder, RenewProgress, RenewReply, RenewRequest};
 use proto::{error, reason};
 use statemachine::command::Command;
-use statemachine::people::{ROOT, few};
+use statemachine::people::{ROOT, abbreviate_names};
 use tonic::{Code, Request, Response, Status};
 
 use super::Api;
-use super::cluster::hidden;
+use super::cluster::hidden_nodes;
 use super::operate::Author;
 use crate::leader::LeaderContext;
 use crate::members::Member;
 
 /// A replica that lacks more entries than this has not caught up since its last start. No other one may stop meanwhile.
-const BEHIND: u64 = 1_000;
+const MAX_LAG_ENTRIES: u64 = 1_000;
 /// Access tokens that are revoked at a time.
-const REVOKED: usize = 64;
+const REVOKE_BATCH_SIZE: usize = 64;
 
 /// What comes next on the way to other keys.
 #[derive(Debug, PartialEq)]
@@ -77,7 +77,7 @@ fn changes(holder: &KeyHolder, stage: KeyStage) -> (&'static str, &'static str) 
 }
 
 impl Api {
-    pub(super) async fn renewed(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
+    pub(super) async fn advance_rotation(&self, request: Request<RenewRequest>) -> Result<Response<RenewReply>, Status> {
         if !self.replica.is_leader() && !request.get_ref().passed_on {
             let user = request.metadata().get(USER).cloned();
             let mut onward = Request::new(RenewRequest { passed_on: true, ..request.into_inner() });
@@ -87,7 +87,7 @@ impl Api {
             let reply = InvitationsClient::new(self.to_leader()?).renew(onward).await?;
             return Ok(Response::new(reply.into_inner()));
         }
-        let (author, wanted) = (Author::of(&request), request.into_inner());
+        let (author, wanted) = (Author::from_request(&request), request.into_inner());
         let context = self.context()?;
         if self.replica.level() < 2 {
             let what = "the cluster uses feature level 1, as release 0.1.0 does: once all of its replicas are upgraded, \
@@ -123,7 +123,7 @@ impl Api {
             Err(_) => Some(format!(
                 "replica {id} at {at} does not answer: start it, or take it out with ares cluster remove {id}"
             )),
-            Ok(_) if lacks > BEHIND => Some(format!("replica {id} at {at} has not caught up with the others yet")),
+            Ok(_) if lacks > MAX_LAG_ENTRIES => Some(format!("replica {id} at {at} has not caught up with the others yet")),
             Ok(_) => None,
         };
         let KeysHeld { stage, ca } = held.unwrap_or_default();
@@ -201,8 +201,8 @@ impl Api {
 
     /// Ends all access tokens. They name the CA that goes, so their owners need others in any case.
     async fn revoke_tokens(&self) -> Result<(), Status> {
-        let names: Vec<String> = self.replica.look(|state| state.access.iter().map(|(name, _)| name.clone()).collect());
-        for names in names.chunks(REVOKED) {
+        let names: Vec<String> = self.replica.with_state(|state| state.access.iter().map(|(name, _)| name.clone()).collect());
+        for names in names.chunks(REVOKE_BATCH_SIZE) {
             let revoke = |name: &String| Command::RevokeToken { name: name.clone() };
             try_join_all(names.iter().map(|name| self.commit(None, ROOT.to_owned(), revoke(name)))).await?;
         }
@@ -212,11 +212,11 @@ impl Api {
     /// Machines without a certificate of this CA, or that don't use it yet. `tells`: from now on they are told to.
     fn lacking(&self, context: &LeaderContext, ca: &str, in_use: bool, tells: bool) -> Vec<String> {
         if tells {
-            context.certificates.want(ca, in_use);
+            context.certificates.set_target(ca, in_use);
         }
         let state = self.replica.state();
-        let unheard = context.unheard(&state);
-        let hidden = hidden(&state, &unheard);
+        let unheard = context.silent_nodes(&state);
+        let hidden = hidden_nodes(&state, &unheard);
         let mut lacking = Vec::new();
         for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(*id)) {
             let (name, version) = (&node.value.name, &node.value.version);
@@ -234,7 +234,7 @@ fn told_lacking(machines: &[String]) -> String {
     format!(
         "machines without a certificate: {}. Their agents get one by themselves. Start those that are silent, upgrade earlier releases, or take \
          a machine off the lists with ares node remove",
-        few(machines.iter().map(String::as_str))
+        abbreviate_names(machines.iter().map(String::as_str))
     )
 }
 

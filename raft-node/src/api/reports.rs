@@ -5,37 +5,37 @@ use std::collections::BTreeMap;
 
 use proto::{error, reason, v1};
 use statemachine::State;
-use statemachine::ledger::{Days, Grouping, SERVICE_DAYS, Service};
-use statemachine::record::{Account, Spent, Sum, Tenant, WAIT_BOUNDS_MS};
+use statemachine::ledger::{Days, Grouping, DEFAULT_REPORT_DAYS, WaitStats};
+use statemachine::record::{Account, ResourceTime, Sum, Tenant, WAIT_BOUNDS_MS};
 use statemachine::sight::Reader;
 use statemachine::text::{span, utc};
 use tonic::{Request, Response, Status};
 
 use super::Api;
-use super::requests::opened;
-use crate::leader::loads::{Heard, IDLE_MS};
+use super::requests::split_caller;
+use crate::leader::loads::{LoadSnapshot, IDLE_THRESHOLD_MS};
 use crate::people::Person;
 use crate::runtime::blocking;
 
 /// Rows of a report of usage: some megabytes.
-const ROWS: usize = 100_000;
+const MAX_ROWS: usize = 100_000;
 /// Jobs that a report of idle GPUs lists, and machines of each.
-const IDLE_JOBS: usize = 10_000;
-const IDLE_NODES: usize = 8;
+const MAX_IDLE_JOBS: usize = 10_000;
+const MAX_IDLE_NODES: usize = 8;
 
 #[tonic::async_trait]
 impl v1::reports_server::Reports for Api {
     async fn get_usage(&self, request: Request<v1::GetUsageRequest>) -> Result<Response<v1::UsageReport>, Status> {
-        let (person, asked) = opened(request);
+        let (person, asked) = split_caller(request);
         let state = self.read(asked.read).await?;
         made(move || usage(&state, person.as_ref().map(Person::reader), asked)).await
     }
 
     async fn get_idle(&self, request: Request<v1::GetIdleRequest>) -> Result<Response<v1::IdleReport>, Status> {
-        let (person, asked) = opened(request);
+        let (person, asked) = split_caller(request);
         let context = self.context()?;
         let state = self.read(v1::ReadMode::default().into()).await?;
-        let heard = context.loads.heard(&context.unheard(&state));
+        let heard = context.loads.snapshot(&context.silent_nodes(&state));
         made(move || idle(&state, &heard, person.as_ref().map(Person::reader), &asked)).await
     }
 
@@ -71,7 +71,7 @@ fn days(state: &State, since_ms: i64, until_ms: i64) -> Result<Days, Status> {
     }
     let until_ms = if until_ms == 0 { state.meta.wall_ms.saturating_add(1) } else { until_ms };
     match since_ms {
-        0 => Ok(Days::up_to(until_ms.saturating_sub(1), SERVICE_DAYS)),
+        0 => Ok(Days::up_to(until_ms.saturating_sub(1), DEFAULT_REPORT_DAYS)),
         _ if since_ms < until_ms => Ok(Days::touched(since_ms, until_ms)),
         _ => Err(wrong("since", format!("{} is not before the report's end, {}", utc(since_ms), utc(until_ms)))),
     }
@@ -104,14 +104,14 @@ fn check_tenant(state: &State, name: &str) -> Result<(), Status> {
 }
 
 /// The accounts that a reader asks for and may see. Empty names mean all.
-struct Chosen<'a> {
+struct AccountFilter<'a> {
     state: &'a State,
     reader: Option<Reader<'a>>,
     tenant: &'a str,
     user: &'a str,
 }
 
-impl Chosen<'_> {
+impl AccountFilter<'_> {
     fn has(&self, tenant: &str, user: &str) -> bool {
         (self.user.is_empty() || self.user == user)
             && (self.tenant.is_empty() || self.state.is_within_tenant(tenant, self.tenant))
@@ -121,7 +121,7 @@ impl Chosen<'_> {
 
 fn usage(state: &State, reader: Option<Reader<'_>>, asked: v1::GetUsageRequest) -> Result<v1::UsageReport, Status> {
     let by = if asked.by.is_empty() { vec!["tenant".to_owned()] } else { asked.by };
-    let chosen = Chosen { state, reader, tenant: &asked.tenant, user: &asked.user };
+    let chosen = AccountFilter { state, reader, tenant: &asked.tenant, user: &asked.user };
     let counts = |account: &Account| {
         (asked.gpu_type.is_empty() || asked.gpu_type.eq_ignore_ascii_case(&account.gpu_type))
             && chosen.has(&account.tenant, &account.user)
@@ -131,12 +131,12 @@ fn usage(state: &State, reader: Option<Reader<'_>>, asked: v1::GetUsageRequest) 
         // A tenant that was removed may still have accounts.
         check_tenant(state, &asked.tenant)?;
     }
-    if sums.len() > ROWS {
+    if sums.len() > MAX_ROWS {
         let what =
-            format!("it gives {} rows, at most {ROWS} are possible: ask for fewer days, or one tenant", sums.len());
+            format!("it gives {} rows, at most {MAX_ROWS} are possible: ask for fewer days, or one tenant", sums.len());
         return Err(wrong("by", what));
     }
-    let mut total = Spent::default();
+    let mut total = ResourceTime::default();
     sums.values().for_each(|spent| total.add(spent));
     let mut sums: Vec<_> = sums.into_iter().collect();
     sums.sort_by(|(left, its), (right, other)| (&left.period, other.held_ms).cmp(&(&right.period, its.held_ms)));
@@ -157,7 +157,7 @@ fn usage(state: &State, reader: Option<Reader<'_>>, asked: v1::GetUsageRequest) 
     })
 }
 
-fn shown(spent: &Spent) -> v1::Usage {
+fn shown(spent: &ResourceTime) -> v1::Usage {
     // A job that is skipped has no attempt.
     let [failed, timed_out, cancelled, _, succeeded] = spent.ended;
     v1::Usage {
@@ -175,13 +175,13 @@ fn shown(spent: &Spent) -> v1::Usage {
 
 fn idle(
     state: &State,
-    heard: &Heard,
+    heard: &LoadSnapshot,
     reader: Option<Reader<'_>>,
     asked: &v1::GetIdleRequest,
 ) -> Result<v1::IdleReport, Status> {
     check_tenant(state, &asked.tenant)?;
-    let chosen = Chosen { state, reader, tenant: &asked.tenant, user: &asked.user };
-    let for_ms = asked.for_ms.unwrap_or(IDLE_MS);
+    let chosen = AccountFilter { state, reader, tenant: &asked.tenant, user: &asked.user };
+    let for_ms = asked.for_ms.unwrap_or(IDLE_THRESHOLD_MS);
     let mut report = v1::IdleReport { for_ms, partial: !state.shows_all_accounts(reader), ..Default::default() };
     for (_, lease) in state.leases.iter() {
         let lease = &lease.value;
@@ -204,11 +204,11 @@ fn idle(
             gpus: gpus.held,
             idle_gpus: gpus.idle,
             idle_ms: gpus.idle_ms,
-            nodes: gpus.nodes.iter().take(IDLE_NODES).map(|node| state.node_name(*node).to_owned()).collect(),
+            nodes: gpus.nodes.iter().take(MAX_IDLE_NODES).map(|node| state.node_name(*node).to_owned()).collect(),
         }));
     }
     report.jobs.sort_by_key(|job| Reverse(job.idle_ms.saturating_mul(job.idle_gpus.into())));
-    report.jobs.truncate(IDLE_JOBS);
+    report.jobs.truncate(MAX_IDLE_JOBS);
     Ok(report)
 }
 
@@ -232,7 +232,7 @@ fn service(state: &State, asked: &v1::GetServiceRequest) -> Result<v1::ServiceRe
 }
 
 /// `within_ms`: 0 = as the tenant is promised.
-fn judged(tenant: &Tenant, service: &Service, within_ms: u64) -> v1::TenantService {
+fn judged(tenant: &Tenant, service: &WaitStats, within_ms: u64) -> v1::TenantService {
     let promise = tenant.policy.promise;
     let within_ms = if within_ms == 0 { promise.within_ms } else { within_ms };
     let waits = v1::TenantService {

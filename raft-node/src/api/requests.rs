@@ -5,28 +5,28 @@ use std::collections::{BTreeMap, HashMap};
 
 use proto::error::invalid_fields;
 use proto::v1;
-use statemachine::apply::{NODE_NAME_BYTES, NUMA_DOMAINS};
+use statemachine::apply::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS};
 use statemachine::command::*;
 use statemachine::fit::MAX_GPUS;
 use statemachine::record::PastPart;
-use statemachine::record::{Class, Consumption, Devices, Exit, GpuUse, Linked, Nic};
+use statemachine::record::{Class, Consumption, Devices, Exit, GpuUse, DeviceLinks, Nic};
 use statemachine::{JobId, MachineKey, NodeId, RequestId, State, Token, is_slice_name};
 use tonic::{Request, Status};
 
 use super::words;
-use crate::leader::keeper::HEARTBEAT_MS;
+use crate::leader::keeper::HEARTBEAT_INTERVAL_MS;
 use crate::people::Person;
 
 /// Longest display name of a user, in bytes.
-const USER_BYTES: usize = 64;
+const MAX_USER_BYTES: usize = 64;
 /// Longest name of what a machine lacks, in characters: that of a directory, with its inode.
-const LACK_CHARS: usize = 4_200;
+const MAX_MISSING_NAME_CHARS: usize = 4_200;
 
 /// Collects the field errors of a request.
 #[derive(Default)]
-pub(super) struct Fields(Vec<(String, String)>);
+pub(super) struct FieldErrors(Vec<(String, String)>);
 
-impl Fields {
+impl FieldErrors {
     pub(super) fn refuse(&mut self, field: &str, what: impl Into<String>) {
         self.0.push((field.to_owned(), what.into()));
     }
@@ -58,7 +58,7 @@ pub fn request_id(bytes: &[u8]) -> Result<RequestId, Status> {
 }
 
 /// The proven person behind a call to a secure cluster, and the call's message.
-pub(super) fn opened<T>(request: Request<T>) -> (Option<Person>, T) {
+pub(super) fn split_caller<T>(request: Request<T>) -> (Option<Person>, T) {
     (request.extensions().get::<Person>().cloned(), request.into_inner())
 }
 
@@ -67,8 +67,8 @@ pub(super) fn user(person: Option<&Person>, name: &str) -> Result<String, Status
     if let Some(person) = person {
         return Ok(person.name.clone());
     }
-    if name.len() > USER_BYTES || name.chars().any(char::is_control) {
-        let what = format!("{} bytes; at most {USER_BYTES} without control characters", name.len());
+    if name.len() > MAX_USER_BYTES || name.chars().any(char::is_control) {
+        let what = format!("{} bytes; at most {MAX_USER_BYTES} without control characters", name.len());
         return Err(invalid_fields(&[("user".to_owned(), what)]));
     }
     Ok(if name.is_empty() { "anonymous".to_owned() } else { name.to_owned() })
@@ -76,7 +76,7 @@ pub(super) fn user(person: Option<&Person>, name: &str) -> Result<String, Status
 
 /// The group at a request's arrival.
 #[derive(Clone, Copy, Debug)]
-pub struct Present {
+pub struct ArrivalContext {
     /// Its feature level; fields that it does not know are left out.
     pub level: u16,
     /// Real time; see [`Meta::real_ms`](statemachine::record::Meta::real_ms).
@@ -84,11 +84,11 @@ pub struct Present {
 }
 
 /// An end that is told within this time gets the time of its report.
-const END_AT_ONCE_MS: u64 = 1_000;
+const END_REPORT_TOLERANCE_MS: u64 = 1_000;
 /// The same for a start. Agents hold some back to tell them with the end, which must not shorten the run time.
-const START_AT_ONCE_MS: u64 = 1;
+const START_REPORT_TOLERANCE_MS: u64 = 1;
 
-impl Present {
+impl ArrivalContext {
     /// Real time of what an agent tells late; 0 = just now.
     fn late_ms(self, ago_ms: u64, at_once_ms: u64) -> u64 {
         let is_late = self.level >= 2 && ago_ms > at_once_ms;
@@ -99,17 +99,17 @@ impl Present {
 /// Whether a machine may have this name.
 pub fn is_node_name(name: &str) -> bool {
     let is_wrong = |letter: char| matches!(letter, '/' | ' ') || letter.is_control();
-    (1..=NODE_NAME_BYTES).contains(&name.len()) && !name.contains(is_wrong)
+    (1..=MAX_NODE_NAME_BYTES).contains(&name.len()) && !name.contains(is_wrong)
 }
 
-pub fn register(request: v1::RegisterRequest, present: Present) -> Result<RegisterNode, Status> {
-    let mut fields = Fields::default();
+pub fn register(request: v1::RegisterRequest, present: ArrivalContext) -> Result<RegisterNode, Status> {
+    let mut fields = FieldErrors::default();
     let machine = request.machine.unwrap_or_default();
     if !is_node_name(&machine.name) {
         fields
-            .refuse("machine.name", format!("{:?}; 1 to {NODE_NAME_BYTES} bytes without slash or space", machine.name));
+            .refuse("machine.name", format!("{:?}; 1 to {MAX_NODE_NAME_BYTES} bytes without slash or space", machine.name));
     }
-    let id = |bytes: &[u8], field: &str, fields: &mut Fields| {
+    let id = |bytes: &[u8], field: &str, fields: &mut FieldErrors| {
         <[u8; 16]>::try_from(bytes).unwrap_or_else(|_| {
             fields.refuse(field, format!("{} bytes; it has 16", bytes.len()));
             [0; 16]
@@ -121,8 +121,8 @@ pub fn register(request: v1::RegisterRequest, present: Present) -> Result<Regist
     let class = class(machine.links.unwrap_or_default(), gpus.len(), &mut fields);
     let cores_by_numa: Vec<u16> =
         machine.cores_by_numa.iter().map(|cores| fields.narrow("machine.cores_by_numa", *cores, 65_535)).collect();
-    if cores_by_numa.is_empty() || cores_by_numa.len() > NUMA_DOMAINS {
-        fields.refuse("machine.cores_by_numa", format!("{} NUMA nodes; 1 to {NUMA_DOMAINS}", cores_by_numa.len()));
+    if cores_by_numa.is_empty() || cores_by_numa.len() > MAX_NUMA_DOMAINS {
+        fields.refuse("machine.cores_by_numa", format!("{} NUMA nodes; 1 to {MAX_NUMA_DOMAINS}", cores_by_numa.len()));
     }
     let kill = words::parse_kill(&machine.kill).unwrap_or_else(|| {
         fields.refuse("machine.kill", format!("{:?}; pidns, cgroup or weak", machine.kill));
@@ -170,25 +170,25 @@ pub fn register(request: v1::RegisterRequest, present: Present) -> Result<Regist
 }
 
 /// The answer to a registration if another one of its node has overtaken it; `None`: it may be proposed.
-pub fn overtaken(state: &State, register: &RegisterNode) -> Option<v1::RegisterReply> {
+pub fn superseded_reply(state: &State, register: &RegisterNode) -> Option<v1::RegisterReply> {
     let epoch = state.node_epoch(&register.name);
-    (epoch != register.after_epoch).then(|| registered(state, NodeId(0), epoch))
+    (epoch != register.after_epoch).then(|| register_reply(state, NodeId(0), epoch))
 }
 
 /// The answer to a registration; node 0: another one has overtaken it.
-pub fn registered(state: &State, node: NodeId, epoch: u64) -> v1::RegisterReply {
+pub fn register_reply(state: &State, node: NodeId, epoch: u64) -> v1::RegisterReply {
     v1::RegisterReply {
         node_id: node.0,
         epoch,
         cluster_id: proto::hex::encode(&state.meta.cluster),
-        heartbeat_ms: HEARTBEAT_MS,
+        heartbeat_ms: HEARTBEAT_INTERVAL_MS,
         incarnation: state.meta.generation,
         unlisted: Vec::new(),
         wants_history: state.wants_history(),
     }
 }
 
-fn gpu_facts(gpu: &v1::GpuFacts, fields: &mut Fields) -> GpuFacts {
+fn gpu_facts(gpu: &v1::GpuFacts, fields: &mut FieldErrors) -> GpuFacts {
     let uuid = words::parse_gpu_uuid(&gpu.uuid).unwrap_or_else(|| {
         fields.refuse("machine.gpus.uuid", format!("{:?}; GPU- or MIG- and 32 hex digits", gpu.uuid));
         Default::default()
@@ -201,20 +201,20 @@ fn gpu_facts(gpu: &v1::GpuFacts, fields: &mut Fields) -> GpuFacts {
         uuid,
         gpu_type: gpu.r#type.to_ascii_lowercase(),
         mem_mib: gpu.mem_mib,
-        numa: fields.narrow("machine.gpus.numa", gpu.numa, NUMA_DOMAINS as u32 - 1),
+        numa: fields.narrow("machine.gpus.numa", gpu.numa, MAX_NUMA_DOMAINS as u32 - 1),
         health: health(&gpu.health, fields),
         reason: gpu.reason.clone(),
     }
 }
 
-pub(super) fn health(word: &str, fields: &mut Fields) -> statemachine::record::GpuHealth {
+pub(super) fn health(word: &str, fields: &mut FieldErrors) -> statemachine::record::GpuHealth {
     statemachine::record::GpuHealth::parse(if word.is_empty() { "OK" } else { word }).unwrap_or_else(|| {
         fields.refuse("health", format!("{word:?} is no health"));
         statemachine::record::GpuHealth::Ok
     })
 }
 
-fn class(links: v1::MachineLinks, gpus: usize, fields: &mut Fields) -> Class {
+fn class(links: v1::MachineLinks, gpus: usize, fields: &mut FieldErrors) -> Class {
     let pairs = gpus * gpus;
     if gpus > MAX_GPUS || links.gpus as usize != gpus || links.nvlinks.len() != pairs || links.pci.len() != pairs {
         fields.refuse(
@@ -259,15 +259,15 @@ fn class(links: v1::MachineLinks, gpus: usize, fields: &mut Fields) -> Class {
     }
 }
 
-fn devices(told: HashMap<String, u64>, present: Present) -> Devices {
+fn devices(told: HashMap<String, u64>, present: ArrivalContext) -> Devices {
     told.into_iter().filter(|_| present.level >= 2).collect()
 }
 
-fn linked(told: Vec<v1::DeviceGroup>, present: Present) -> Linked {
+fn linked(told: Vec<v1::DeviceGroup>, present: ArrivalContext) -> DeviceLinks {
     told.into_iter().filter(|_| present.level >= 2).map(|group| (group.device_type, group.devices)).collect()
 }
 
-fn running(part: &v1::RunningPart, present: Present, fields: &mut Fields) -> RunningPart {
+fn running(part: &v1::RunningPart, present: ArrivalContext, fields: &mut FieldErrors) -> RunningPart {
     let gpus = part.gpu_uuids.iter().filter_map(|text| {
         let uuid = words::parse_gpu_uuid(text);
         if uuid.is_none() {
@@ -284,25 +284,25 @@ fn running(part: &v1::RunningPart, present: Present, fields: &mut Fields) -> Run
     }
 }
 
-fn began_ms(running: &[v1::RunningPart], finished: &[v1::FinishedPart], present: Present) -> BTreeMap<Token, u64> {
+fn began_ms(running: &[v1::RunningPart], finished: &[v1::FinishedPart], present: ArrivalContext) -> BTreeMap<Token, u64> {
     let running = running.iter().map(|part| (part.token, part.started_ago_ms));
     let ages = running.chain(finished.iter().map(|part| (part.token, part.started_ago_ms)));
-    let starts = ages.map(|(token, ago_ms)| (Token(token), present.late_ms(ago_ms, START_AT_ONCE_MS)));
+    let starts = ages.map(|(token, ago_ms)| (Token(token), present.late_ms(ago_ms, START_REPORT_TOLERANCE_MS)));
     starts.filter(|(_, began_ms)| *began_ms > 0).collect()
 }
 
-fn rank_exit(exit: &v1::RankExit, present: Present, fields: &mut Fields) -> RankExit {
+fn rank_exit(exit: &v1::RankExit, present: ArrivalContext, fields: &mut FieldErrors) -> RankExit {
     let cause = words::parse_cause(&exit.cause).unwrap_or_else(|| {
         fields.refuse("exits.cause", format!("{:?} is no cause", exit.cause));
         statemachine::record::ExitCause::Own
     });
     let how = exit.exit.unwrap_or_default();
     let signal = fields.narrow("exits.exit.signal", how.signal, 127);
-    let ended_ms = present.late_ms(exit.ended_ago_ms, END_AT_ONCE_MS);
+    let ended_ms = present.late_ms(exit.ended_ago_ms, END_REPORT_TOLERANCE_MS);
     RankExit { rank: exit.rank, exit: Exit { code: how.code, signal }, cause, ended_ms }
 }
 
-fn consumed(told: Option<v1::Consumption>, present: Present) -> Consumption {
+fn consumed(told: Option<v1::Consumption>, present: ArrivalContext) -> Consumption {
     let told = told.filter(|_| present.level >= 2).unwrap_or_default();
     let gpus = GpuUse { looks: told.gpu_looks, busy_sum: told.gpu_busy_sum, peak_mib: told.peak_gpu_mem_mib };
     Consumption {
@@ -316,8 +316,8 @@ fn consumed(told: Option<v1::Consumption>, present: Present) -> Consumption {
 }
 
 /// `None` if it is malformed: one damaged record must not keep the node from reporting the others.
-pub(super) fn past_part(part: v1::PastPart, present: Present) -> Option<PastPart> {
-    let (lease, progress, mut fields) = (part.lease?, part.progress.unwrap_or_default(), Fields::default());
+pub(super) fn past_part(part: v1::PastPart, present: ArrivalContext) -> Option<PastPart> {
+    let (lease, progress, mut fields) = (part.lease?, part.progress.unwrap_or_default(), FieldErrors::default());
     let past = PastPart {
         token: Token(lease.token),
         job: JobId(lease.job_id),
@@ -331,7 +331,7 @@ pub(super) fn past_part(part: v1::PastPart, present: Present) -> Option<PastPart
         devices: devices(lease.devices, present),
         ttl_ms: lease.ttl_ms,
         is_running: part.is_running,
-        began_ms: present.late_ms(progress.started_ago_ms, START_AT_ONCE_MS),
+        began_ms: present.late_ms(progress.started_ago_ms, START_REPORT_TOLERANCE_MS),
         exits: progress.exits.iter().map(|exit| rank_exit(exit, present, &mut fields)).collect(),
         consumed: consumed(progress.consumed, present),
         checkpoint: statemachine::apply::check_checkpoint_path(&part.checkpoint)
@@ -341,20 +341,20 @@ pub(super) fn past_part(part: v1::PastPart, present: Present) -> Option<PastPart
     fields.done(past).ok()
 }
 
-pub fn report(request: v1::ReportRequest, present: Present) -> Result<Report, Status> {
-    let mut fields = Fields::default();
+pub fn report(request: v1::ReportRequest, present: ArrivalContext) -> Result<Report, Status> {
+    let mut fields = FieldErrors::default();
     let items = request.items.into_iter().filter_map(|item| report_item(item, present, &mut fields)).collect();
     fields.done(Report { node: NodeId(request.node_id), epoch: request.epoch, items })
 }
 
-fn report_item(item: v1::ReportItem, present: Present, fields: &mut Fields) -> Option<ReportItem> {
+fn report_item(item: v1::ReportItem, present: ArrivalContext, fields: &mut FieldErrors) -> Option<ReportItem> {
     use v1::report_item::What;
     let Some(what) = item.what else {
         fields.refuse("items.what", "empty; say what happened");
         return None;
     };
     let began_ms = match &what {
-        What::Started(started) => present.late_ms(started.started_ago_ms, START_AT_ONCE_MS),
+        What::Started(started) => present.late_ms(started.started_ago_ms, START_REPORT_TOLERANCE_MS),
         _ => 0,
     };
     let consumed = match &what {
@@ -378,10 +378,10 @@ fn report_item(item: v1::ReportItem, present: Present, fields: &mut Fields) -> O
     Some(ReportItem { token: Token(item.token), what, began_ms, consumed })
 }
 
-fn launch_failed(failed: v1::LaunchFailed, present: Present) -> PartReport {
+fn launch_failed(failed: v1::LaunchFailed, present: ArrivalContext) -> PartReport {
     let why = failed.why.chars().take(512).collect();
     match failed.lacks.filter(|_| present.level >= 2) {
-        Some(what) => PartReport::Lacks { what: what.chars().take(LACK_CHARS).collect(), why },
+        Some(what) => PartReport::Lacks { what: what.chars().take(MAX_MISSING_NAME_CHARS).collect(), why },
         None if failed.unreached && present.level >= 2 => PartReport::Unreached { why },
         None => PartReport::LaunchFailed {
             fault: if failed.node_fault { LaunchFault::Node } else { LaunchFault::Job },
@@ -399,14 +399,14 @@ mod tests {
     fn what_is_told_late_gets_its_own_time() {
         let ended_ms = |level, ended_ago_ms| {
             let exit = v1::RankExit { cause: "OWN".into(), ended_ago_ms, ..Default::default() };
-            rank_exit(&exit, Present { level, real_ms: 100_000 }, &mut Fields::default()).ended_ms
+            rank_exit(&exit, ArrivalContext { level, real_ms: 100_000 }, &mut FieldErrors::default()).ended_ms
         };
         assert_eq!((ended_ms(2, 60_000), ended_ms(2, 900_000)), (40_000, 1));
         assert_eq!((ended_ms(2, 300), ended_ms(2, 0), ended_ms(1, 60_000)), (0, 0, 0));
         let began_ms = |started_ago_ms| {
             let started = v1::report_item::What::Started(v1::Started { port: 1, started_ago_ms });
             let item = v1::ReportItem { token: 7, what: Some(started) };
-            report_item(item, Present { level: 2, real_ms: 100_000 }, &mut Fields::default()).unwrap().began_ms
+            report_item(item, ArrivalContext { level: 2, real_ms: 100_000 }, &mut FieldErrors::default()).unwrap().began_ms
         };
         assert_eq!([60_000, 10, 1, 0].map(began_ms), [40_000, 99_990, 0, 0]);
     }
@@ -419,7 +419,7 @@ mod tests {
             ..Default::default()
         });
         let finished = [v1::FinishedPart { token: 3, started_ago_ms: 9_000, ..Default::default() }];
-        let at = |level| began_ms(&running, &finished, Present { level, real_ms: 100_000 });
+        let at = |level| began_ms(&running, &finished, ArrivalContext { level, real_ms: 100_000 });
         assert_eq!((at(2), at(1)), ([(Token(1), 99_500), (Token(3), 91_000)].into(), BTreeMap::new()));
     }
 }

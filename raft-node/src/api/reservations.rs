@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use proto::v1;
 use statemachine::command::{Command, CreateReservation, Machines};
-use statemachine::record::{Reservation, Whom};
+use statemachine::record::{Reservation, ReservationPurpose};
 use statemachine::{State, Token};
 use tonic::{Request, Response, Status};
 
@@ -18,7 +18,7 @@ impl v1::reservations_server::Reservations for Api {
         &self,
         request: Request<v1::CreateReservationRequest>,
     ) -> Result<Response<v1::CreateReservationReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let name = request.name.clone();
         let create = CreateReservation {
@@ -37,7 +37,7 @@ impl v1::reservations_server::Reservations for Api {
             requeue: request.requeue,
             reason: request.reason,
         };
-        self.operate(&author, id, Command::CreateReservation(Box::new(create))).await?;
+        self.commit_operator_change(&author, id, Command::CreateReservation(Box::new(create))).await?;
         let state = self.replica.state();
         let reservation = state.reservation(&name).map(|(_, window)| shown(&state, window));
         Ok(Response::new(v1::CreateReservationReply { reservation }))
@@ -47,9 +47,9 @@ impl v1::reservations_server::Reservations for Api {
         &self,
         request: Request<v1::DeleteReservationRequest>,
     ) -> Result<Response<v1::DeleteReservationReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        self.operate(&author, id, Command::EndReservation { name: request.name }).await?;
+        self.commit_operator_change(&author, id, Command::EndReservation { name: request.name }).await?;
         Ok(Response::new(v1::DeleteReservationReply {}))
     }
 
@@ -67,8 +67,8 @@ impl v1::reservations_server::Reservations for Api {
 
 fn shown(state: &State, window: &Reservation) -> v1::Reservation {
     let (tenants, users) = match &window.whom {
-        Whom::Maintenance => (Vec::new(), Vec::new()),
-        Whom::Jobs { tenants, users } => (
+        ReservationPurpose::Maintenance => (Vec::new(), Vec::new()),
+        ReservationPurpose::Jobs { tenants, users } => (
             tenants.iter().filter_map(|id| Some(state.tenants.get(id)?.name.clone())).collect(),
             users.iter().map(|id| state.user_name(*id).to_owned()).collect(),
         ),

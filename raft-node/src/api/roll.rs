@@ -11,26 +11,26 @@ use tonic::codegen::http::{HeaderValue, Response};
 use crate::replica::Replica;
 
 /// Age up to which the list of members is reused.
-const AGE: Duration = Duration::from_millis(500);
+const CACHE_TTL: Duration = Duration::from_millis(500);
 
 /// Clones share the last list.
 #[derive(Clone)]
-pub struct Roll {
+pub struct MemberList {
     replica: Replica,
-    written: Arc<Mutex<Written>>,
+    written: Arc<Mutex<CachedList>>,
     /// `None` in an open cluster.
     ca: Option<HeaderValue>,
 }
 
-struct Written {
+struct CachedList {
     at: Instant,
     text: String,
     header: HeaderValue,
 }
 
-impl Roll {
+impl MemberList {
     pub fn new(replica: Replica) -> Self {
-        let written = Arc::new(Mutex::new(Written::now(&replica)));
+        let written = Arc::new(Mutex::new(CachedList::now(&replica)));
         let ca = replica.tls().filter(|_| replica.is_secure()).map(|tls| tls.ca().to_string());
         let ca = ca.and_then(|ca| HeaderValue::try_from(ca).ok());
         Self { replica, written, ca }
@@ -52,16 +52,16 @@ impl Roll {
         answer
     }
 
-    fn read<T>(&self, look: impl FnOnce(&Written) -> T) -> T {
+    fn read<T>(&self, look: impl FnOnce(&CachedList) -> T) -> T {
         let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
-        if written.at.elapsed() > AGE {
-            *written = Written::now(&self.replica);
+        if written.at.elapsed() > CACHE_TTL {
+            *written = CachedList::now(&self.replica);
         }
         look(&written)
     }
 }
 
-impl Written {
+impl CachedList {
     fn now(replica: &Replica) -> Self {
         let text = members(replica).map_or_else(String::new, |members| members.to_string());
         // If an address fits in no header, answers go without the list.
@@ -76,7 +76,7 @@ pub fn members(replica: &Replica) -> Option<Members> {
     let mut members = replica.members();
     members.sort_by_key(|member| !member.voter);
     let servers: Vec<String> = members.into_iter().map(|member| member.peer.api_addr).collect();
-    let generation = replica.look(|state| state.meta.generation);
+    let generation = replica.with_state(|state| state.meta.generation);
     let members = Members { cluster: replica.cluster().to_string(), age: (generation, index), servers };
     (!members.servers.is_empty()).then_some(members)
 }

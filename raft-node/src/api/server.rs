@@ -37,10 +37,10 @@ use web::{Host, Http};
 
 use super::Api;
 use super::etcd::with_bearer;
-use super::refusals::Counted;
-use super::relay::Relay;
+use super::refusals::DenialCounter;
+use super::relay::LeaderProxy;
 use super::standard::StandardServices;
-use super::together::Accepted;
+use super::together::BatchingConnection;
 use crate::auth::AuthLayer;
 use crate::server::Access;
 
@@ -50,13 +50,13 @@ const MAX_REQUEST: usize = 4 << 20;
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A running server.
-pub struct Served {
+pub struct ServerHandle {
     pub addr: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
     task: tokio::task::JoinHandle<Result<(), tonic::transport::Error>>,
 }
 
-impl Served {
+impl ServerHandle {
     /// Stops accepting, and lets calls end for at most `patience`; then streams are cut.
     pub async fn stop(mut self, patience: Duration) {
         if let Some(stop) = self.stop.take() {
@@ -69,24 +69,24 @@ impl Served {
 }
 
 /// Serves on a bound listener, so that the caller knows the port.
-pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access) -> std::io::Result<Served> {
+pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access) -> std::io::Result<ServerHandle> {
     let addr = listener.local_addr()?;
     let (stop, stopped) = oneshot::channel::<()>();
     let tls = api.replica.tls().map(|tls| tls.with_site(site.certificate.clone()));
-    let incoming = server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default()).map_ok(Accepted::new);
-    let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().tell_partners());
-    let loans = api.clone().deal_with_partners();
+    let incoming = server::incoming(listener, Port::Api, tls, accounts.unwrap_or_default()).map_ok(BatchingConnection::new);
+    let (roll, trend, partners) = (api.roll.clone(), api.clone().note_trend(), api.clone().send_summaries());
+    let loans = api.clone().run_lending();
     let auth = AuthLayer::of_clients(&api.cluster, &api.join_token, api.replica.applied());
-    let auth = if api.replica.is_secure() { auth.proving(api.replica.clone()) } else { auth };
+    let auth = if api.replica.is_secure() { auth.authenticating(api.replica.clone()) } else { auth };
     let shared = Arc::new(api.clone());
     let host: Arc<dyn Host> = shared.clone();
     let layers = ServiceBuilder::new()
         .layer_fn(move |inner| Http::new(inner, host.clone(), site.clone()))
         .layer_fn(|inner| StandardServices::new(inner, shared.clone()))
         .map_request(with_bearer)
-        .layer_fn(|inner| Relay::new(inner, shared.clone()))
+        .layer_fn(|inner| LeaderProxy::new(inner, shared.clone()))
         .map_response(move |answer| roll.name_in(answer))
-        .layer_fn(|inner| Counted::new(inner, shared.clone()))
+        .layer_fn(|inner| DenialCounter::new(inner, shared.clone()))
         .layer(auth);
     let routes = Routes::default()
         .add_service(JobsServer::new(api.clone()).max_decoding_message_size(MAX_REQUEST))
@@ -122,5 +122,5 @@ pub fn serve(listener: TcpListener, api: Api, Access { accounts, site }: Access)
             () = loans => {}
         }
     }));
-    Ok(Served { addr, stop: Some(stop), task })
+    Ok(ServerHandle { addr, stop: Some(stop), task })
 }

@@ -12,48 +12,48 @@ use proto::{Identity, v1};
 use scheduling::plan::Memory;
 use statemachine::{NodeId, State};
 
-use super::cluster::{hidden, removed};
+use super::cluster::{hidden_nodes, removed_nodes};
 use super::{Api, kept};
 
 /// Age up to which the leader's answer is reused: heartbeats are seconds apart.
-const FRESH: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a call waits for the leader's answer.
-const PATIENCE: Duration = Duration::from_millis(500);
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Age from which the leader's last answer is ignored.
-const WORTHLESS: Duration = Duration::from_secs(15);
+const STALE_VIEW_TTL: Duration = Duration::from_secs(15);
 /// A leader that heard no majority for so long may have been replaced.
-const DEPOSED_MS: u64 = 5_000;
+const QUORUM_TIMEOUT_MS: u64 = 5_000;
 
 /// A follower's knowledge of silent machines and planned starts.
 #[derive(Clone, Default)]
-pub struct Silence {
+pub struct LeaderView {
     /// Locked while one call asks the leader; other calls wait for its answer.
     client: Arc<tokio::sync::Mutex<Option<Client>>>,
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<CachedView>>,
 }
 
 #[derive(Default)]
-struct Known {
+struct CachedView {
     asked: Option<Instant>,
     heard: Option<Instant>,
     unheard: BTreeSet<NodeId>,
     kept: Option<v1::KeptStarts>,
 }
 
-impl Known {
+impl CachedView {
     /// The leader has answered recently.
     fn holds(&self) -> bool {
-        self.heard.is_some_and(|at| at.elapsed() < WORTHLESS)
+        self.heard.is_some_and(|at| at.elapsed() < STALE_VIEW_TTL)
     }
 }
 
-impl Silence {
-    fn known(&self) -> std::sync::MutexGuard<'_, Known> {
+impl LeaderView {
+    fn known(&self) -> std::sync::MutexGuard<'_, CachedView> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_fresh(&self) -> bool {
-        self.known().asked.is_some_and(|at| at.elapsed() < FRESH)
+        self.known().asked.is_some_and(|at| at.elapsed() < REFRESH_INTERVAL)
     }
 }
 
@@ -72,7 +72,7 @@ impl Api {
         });
         let Ok(transport) = client.transport(&leader) else { return };
         let call = async { ClusterClient::new(transport).list_unheard(v1::ListUnheardRequest {}).await };
-        let answer = tokio::time::timeout(PATIENCE, call).await;
+        let answer = tokio::time::timeout(LEADER_TIMEOUT, call).await;
         let mut known = self.silence.known();
         known.asked = Some(Instant::now());
         if let Ok(Ok(reply)) = answer {
@@ -84,9 +84,9 @@ impl Api {
     }
 
     /// The state as the planner should see it: without nodes that were removed, or whose machine has another name now.
-    pub(super) fn present<'a>(&self, state: &'a State, unheard: &BTreeSet<NodeId>) -> Cow<'a, State> {
+    pub(super) fn planning_state<'a>(&self, state: &'a State, unheard: &BTreeSet<NodeId>) -> Cow<'a, State> {
         let mut present = Cow::Borrowed(state);
-        for id in hidden(state, unheard) {
+        for id in hidden_nodes(state, unheard) {
             let present = present.to_mut();
             present.nodes.remove(&id);
             present.allocs.remove(&id);
@@ -96,30 +96,30 @@ impl Api {
 
     /// Machines that the leader finds silent. Without a recent answer from it, the machines that an operator removed:
     /// only silent ones can be.
-    pub(super) fn unheard(&self, state: &State) -> BTreeSet<NodeId> {
+    pub(super) fn silent_nodes(&self, state: &State) -> BTreeSet<NodeId> {
         if let Some(context) = self.board.context() {
-            return context.unheard(state);
+            return context.silent_nodes(state);
         }
         let known = self.silence.known();
-        if known.holds() { known.unheard.clone() } else { removed(state) }
+        if known.holds() { known.unheard.clone() } else { removed_nodes(state) }
     }
 
     /// Whether this replica is a leader that a majority answers, or has lately heard from a leader.
     pub(super) fn is_in_touch(&self) -> bool {
         let metrics = self.replica.metrics();
         match self.board.context() {
-            Some(_) => metrics.quorum_silent_ms.unwrap_or_default() < DEPOSED_MS,
+            Some(_) => metrics.quorum_silent_ms.unwrap_or_default() < QUORUM_TIMEOUT_MS,
             None => metrics.leader.is_some() && self.silence.known().holds(),
         }
     }
 
     /// What the leader's planner remembers of its last cycle, if this replica knows it.
-    pub(super) fn planned(&self, state: &State) -> Option<Arc<Memory>> {
+    pub(super) fn planner_memory(&self, state: &State) -> Option<Arc<Memory>> {
         if let Some(context) = self.board.context() {
-            return context.planned();
+            return context.planner_memory();
         }
         let known = self.silence.known();
         let kept = known.kept.clone().filter(|_| known.holds());
-        kept.map(|kept| kept::heard(state, kept))
+        kept.map(|kept| kept::from_proto(state, kept))
     }
 }

@@ -3,25 +3,25 @@
 use std::collections::{BTreeMap, HashMap};
 
 use proto::{reason, umask, v1};
-use statemachine::apply::{GANG_NODES, GPU_TYPES, MAX_SIGNAL, RANKS_PER_NODE, RETRIES};
+use statemachine::apply::{MAX_GANG_NODES, MAX_GPU_TYPES, MAX_SIGNAL, MAX_RANKS_PER_NODE, MAX_RETRIES};
 use statemachine::command::{SubmitJob, default_retry};
 use statemachine::domain::Topology;
-use statemachine::record::{Abroad, Array, Counts, Job};
+use statemachine::record::{FederationPolicy, Array, Counts, Job};
 use statemachine::selector::Selector;
-use statemachine::settings::FORMER_LEASE_MS;
-use statemachine::spec::{After, AfterKind, Body, Container, JobSpec, Mount, NICE_MOST, Retry, Shape, Terms, Warning};
+use statemachine::settings::LEVEL_1_LEASE_TTL_MS;
+use statemachine::spec::{After, AfterKind, Body, Container, JobSpec, Mount, MAX_NICE, Retry, Shape, JobOptions, Warning};
 use statemachine::{JobId, State};
 use tonic::Status;
 
 use super::attached;
-use super::requests::Fields;
+use super::requests::FieldErrors;
 
 /// Time from SIGTERM to SIGKILL for a job that sets none, in ms.
 const DEFAULT_KILL_GRACE_MS: u64 = 5_000;
 
 /// GPUs of one process, unless the cluster spreads them over machines.
-pub(super) const RANK_GPUS: u32 = 112;
-pub(super) const RANK_CORES: u32 = 4_096;
+pub(super) const MAX_RANK_GPUS: u32 = 112;
+pub(super) const MAX_RANK_CORES: u32 = 4_096;
 
 /// The command for a submission. `level`: the group's feature level.
 pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> {
@@ -29,7 +29,7 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         let what = format!("image: {:?}; containers need feature level 2, the cluster uses {level}", job.image);
         return Err(proto::error::refusal(reason::LEVEL_TOO_OLD, what));
     }
-    let mut fields = Fields::default();
+    let mut fields = FieldErrors::default();
     let body = job.body.unwrap_or_default();
     let container = container(job.image, &body, &mut fields);
     if body.argv.first().is_none_or(String::is_empty) {
@@ -37,12 +37,12 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     }
     check_environment("body.env", &body.env, &mut fields);
     let shape = job.shape.unwrap_or_default();
-    let ttl_ms = if level < 2 { or_default(job.lease_ttl_ms, FORMER_LEASE_MS) } else { job.lease_ttl_ms };
+    let ttl_ms = if level < 2 { or_default(job.lease_ttl_ms, LEVEL_1_LEASE_TTL_MS) } else { job.lease_ttl_ms };
     if ttl_ms == proto::lease::UNLIMITED_MS && level < 3 {
         fields.refuse("lease_ttl_ms", "unlimited needs feature level 3: see ares cluster level");
     }
     let kill_grace_ms = kill_grace(job.kill_grace_ms, ttl_ms, &mut fields);
-    let terms = Terms {
+    let terms = JobOptions {
         begin_wall_ms: job.begin_unix_ms,
         deadline_wall_ms: job.deadline_unix_ms,
         after: job.after.iter().filter_map(|parent| after(parent, &mut fields)).collect(),
@@ -71,18 +71,18 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
         kill_grace_ms,
         retry: read_retry(&job.retry.unwrap_or_default(), &mut fields),
         labels: job.labels.into_iter().collect(),
-        terms: (terms != Terms::default()).then(|| Box::new(terms)),
+        terms: (terms != JobOptions::default()).then(|| Box::new(terms)),
     };
     let warning = body.warning.unwrap_or_default();
     let signal = fields.narrow("warning.signal", warning.signal, MAX_SIGNAL.into());
     let gpu_types = shape.gpu_types;
-    if gpu_types.len() > GPU_TYPES {
-        fields.refuse("shape.gpu_types", format!("{} types; at most {GPU_TYPES}", gpu_types.len()));
+    if gpu_types.len() > MAX_GPU_TYPES {
+        fields.refuse("shape.gpu_types", format!("{} types; at most {MAX_GPU_TYPES}", gpu_types.len()));
     }
     if spec.shape.gpus_per_rank == 0 && !gpu_types.is_empty() {
         fields.refuse("shape.gpu_types", "set without GPUs; ask for at least one GPU");
     }
-    let attached = attached::read(body.attached, &mut fields);
+    let attached = attached::from_proto(body.attached, &mut fields);
     fields.done(SubmitJob {
         tenant: non_empty(job.tenant, "default"),
         queue: non_empty(job.queue, "default"),
@@ -106,14 +106,14 @@ pub(super) fn submit(job: v1::JobSpec, level: u16) -> Result<SubmitJob, Status> 
     })
 }
 
-fn read_abroad(abroad: v1::Abroad) -> Box<Abroad> {
+fn read_abroad(abroad: v1::Abroad) -> Box<FederationPolicy> {
     let v1::Abroad { clusters, region, max_price, data, return_after_ms } = abroad;
     let (clusters, data) = (clusters.into_iter().collect(), data.into_iter().collect());
-    Box::new(Abroad { clusters, region, max_price, data, return_after_ms })
+    Box::new(FederationPolicy { clusters, region, max_price, data, return_after_ms })
 }
 
 /// The time from SIGTERM to SIGKILL, which must be a small part of the lease.
-fn kill_grace(asked_ms: u64, ttl_ms: u64, fields: &mut Fields) -> u64 {
+fn kill_grace(asked_ms: u64, ttl_ms: u64, fields: &mut FieldErrors) -> u64 {
     let limit_ms = if ttl_ms == 0 { u64::MAX } else { ttl_ms / 4 };
     let grace_ms = or_default(asked_ms, DEFAULT_KILL_GRACE_MS.min(limit_ms));
     if grace_ms > limit_ms {
@@ -124,7 +124,7 @@ fn kill_grace(asked_ms: u64, ttl_ms: u64, fields: &mut Fields) -> u64 {
 }
 
 /// The container that the job's processes run in.
-fn container(image: String, body: &v1::Body, fields: &mut Fields) -> Container {
+fn container(image: String, body: &v1::Body, fields: &mut FieldErrors) -> Container {
     if image.is_empty() {
         let others = [
             ("body.mounts", body.mounts.is_empty()),
@@ -175,17 +175,17 @@ pub(super) fn mounts(container: &Container) -> Vec<v1::Mount> {
 }
 
 /// The shape without its types of GPUs, which get their ids when the job is stored.
-fn read_shape(shape: &v1::Shape, devices: &HashMap<String, u32>, has_image: bool, fields: &mut Fields) -> Shape {
+fn read_shape(shape: &v1::Shape, devices: &HashMap<String, u32>, has_image: bool, fields: &mut FieldErrors) -> Shape {
     let is_open = shape.nodes == 0 && shape.gpus_per_rank > 0;
     // GPUs that are spread over machines may be as many as these hold together.
-    let most_gpus = if is_open { 65_535 } else { RANK_GPUS };
+    let most_gpus = if is_open { 65_535 } else { MAX_RANK_GPUS };
     Shape {
-        nodes: fields.narrow("shape.nodes", if is_open { 0 } else { shape.nodes.max(1) }, GANG_NODES),
-        ranks_per_node: fields.narrow("shape.ranks_per_node", shape.ranks_per_node.max(1), RANKS_PER_NODE.into()),
+        nodes: fields.narrow("shape.nodes", if is_open { 0 } else { shape.nodes.max(1) }, MAX_GANG_NODES),
+        ranks_per_node: fields.narrow("shape.ranks_per_node", shape.ranks_per_node.max(1), MAX_RANKS_PER_NODE.into()),
         gpus_per_rank: fields.narrow("shape.gpus_per_rank", shape.gpus_per_rank, most_gpus),
         gpu_types: [].into(),
         mix_types: shape.mix_types,
-        cores_per_rank: fields.narrow("shape.cores_per_rank", shape.cores_per_rank, RANK_CORES),
+        cores_per_rank: fields.narrow("shape.cores_per_rank", shape.cores_per_rank, MAX_RANK_CORES),
         mem_mib_per_rank: shape.mem_mib_per_rank,
         min_bandwidth_mbps: shape.min_bandwidth_mbps,
         topology: topology(&shape.topology, fields),
@@ -193,10 +193,10 @@ fn read_shape(shape: &v1::Shape, devices: &HashMap<String, u32>, has_image: bool
     }
 }
 
-fn read_retry(retry: &v1::Retry, fields: &mut Fields) -> Retry {
+fn read_retry(retry: &v1::Retry, fields: &mut FieldErrors) -> Retry {
     let default = default_retry();
     Retry {
-        max: fields.narrow("retry.max", retry.max, RETRIES.into()),
+        max: fields.narrow("retry.max", retry.max, MAX_RETRIES.into()),
         initial_ms: or_default(retry.initial_ms, default.initial_ms),
         mult_milli: if retry.mult_milli == 0 { default.mult_milli } else { retry.mult_milli },
         max_ms: or_default(retry.max_ms, default.max_ms),
@@ -204,7 +204,7 @@ fn read_retry(retry: &v1::Retry, fields: &mut Fields) -> Retry {
     }
 }
 
-pub(super) fn after(parent: &v1::After, fields: &mut Fields) -> Option<After> {
+pub(super) fn after(parent: &v1::After, fields: &mut FieldErrors) -> Option<After> {
     let started = AfterKind::Started { delay_ms: parent.delay_ms };
     let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::NotOk, AfterKind::Corr, started];
     let kind = kinds.into_iter().find(|kind| kind.name() == parent.kind);
@@ -217,7 +217,7 @@ pub(super) fn after(parent: &v1::After, fields: &mut Fields) -> Option<After> {
 }
 
 /// How often `gpus_per_rank` doubles to reach `most_gpus_per_rank`.
-fn doublings(shape: &v1::Shape, fields: &mut Fields) -> u8 {
+fn doublings(shape: &v1::Shape, fields: &mut FieldErrors) -> u8 {
     let (least, most) = (shape.gpus_per_rank, shape.most_gpus_per_rank);
     if most == 0 {
         return 0;
@@ -236,22 +236,22 @@ fn doublings(shape: &v1::Shape, fields: &mut Fields) -> u8 {
 
 /// The `nice` that a job gets in place of its own.
 pub(super) fn new_nice(asked: Option<i32>) -> Result<Option<i16>, Status> {
-    let mut fields = Fields::default();
+    let mut fields = FieldErrors::default();
     let narrow = asked.map(|asked| nice(asked, &mut fields));
     fields.done(narrow)
 }
 
-fn nice(nice: i32, fields: &mut Fields) -> i16 {
+fn nice(nice: i32, fields: &mut FieldErrors) -> i16 {
     match i16::try_from(nice) {
-        Ok(nice) if nice.unsigned_abs() <= NICE_MOST.unsigned_abs() => nice,
+        Ok(nice) if nice.unsigned_abs() <= MAX_NICE.unsigned_abs() => nice,
         _ => {
-            fields.refuse("nice", format!("{nice}; from -{NICE_MOST} to {NICE_MOST}"));
+            fields.refuse("nice", format!("{nice}; from -{MAX_NICE} to {MAX_NICE}"));
             0
         }
     }
 }
 
-fn topology(text: &str, fields: &mut Fields) -> Option<Topology> {
+fn topology(text: &str, fields: &mut FieldErrors) -> Option<Topology> {
     if text.is_empty() {
         return None;
     }
@@ -263,7 +263,7 @@ fn machines(
     shape: &v1::Shape,
     devices: &HashMap<String, u32>,
     has_image: bool,
-    fields: &mut Fields,
+    fields: &mut FieldErrors,
 ) -> Option<Box<Selector>> {
     let constraint = shape.constraint.parse().map_err(|what: String| fields.refuse("shape.constraint", what));
     let selector = Selector {
@@ -277,7 +277,7 @@ fn machines(
     (!selector.is_empty()).then(|| Box::new(selector))
 }
 
-fn check_environment(field: &str, env: &HashMap<String, String>, fields: &mut Fields) {
+fn check_environment(field: &str, env: &HashMap<String, String>, fields: &mut FieldErrors) {
     for (key, value) in env {
         if key.is_empty() || key.contains(['=', '\0']) || value.contains('\0') {
             fields.refuse(field, format!("{key:?} is no variable name, or its value holds a NUL byte"));
@@ -361,7 +361,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
         labels: spec.labels.clone().into_iter().collect(),
         tenant: String::new(),
         queue: String::new(),
-        abroad: spec.abroad().cloned().map(|Abroad { clusters, region, max_price, data, return_after_ms }| {
+        abroad: spec.abroad().cloned().map(|FederationPolicy { clusters, region, max_price, data, return_after_ms }| {
             let (clusters, data) = (clusters.into_iter().collect(), data.into_iter().collect());
             v1::Abroad { clusters, region, max_price, data, return_after_ms }
         }),
@@ -379,7 +379,7 @@ fn fields(spec: &JobSpec, gpu_types: Vec<String>, body: Option<&Body>) -> v1::Jo
             container_env: names(&body.container.env),
             terminal: body.terminal,
             warning: warning(body),
-            attached: body.attached.as_deref().map(attached::shown),
+            attached: body.attached.as_deref().map(attached::to_proto),
         }),
         hold: false,
         priority_class: spec.terms.as_ref().map(|terms| terms.class.clone()).unwrap_or_default(),

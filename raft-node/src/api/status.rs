@@ -14,7 +14,7 @@ use crate::proposer::ProposeError;
 use crate::read::ReadError;
 
 /// After this time a client may try again, when a disk was full or a read found the replica busy.
-const SOON: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The status for a command that the state machine refused. A test checks that each code's name is in the wire's frozen
 /// list of reasons.
@@ -32,7 +32,7 @@ pub fn not_proposed(api: &Api, error: ProposeError) -> Status {
         ProposeError::ImageBehind { retry_ms } => {
             error::retry_later(reason::IMAGE_BEHIND, text, Duration::from_millis(retry_ms))
         }
-        ProposeError::DiskFull => error::retry_later(reason::DISK_FULL, text, SOON),
+        ProposeError::DiskFull => error::retry_later(reason::DISK_FULL, text, RETRY_DELAY),
         ProposeError::TooLarge { .. } => error::refusal(reason::TOO_LARGE, text),
         ProposeError::LevelTooOld { .. } => error::refusal(reason::LEVEL_TOO_OLD, text),
         ProposeError::Unknown => error::refusal(reason::OUTCOME_UNKNOWN, text),
@@ -46,7 +46,7 @@ pub fn not_read(api: &Api, error: ReadError) -> Status {
     match error {
         ReadError::NoLeader => error::not_leader(api.leader_addr().as_deref()),
         ReadError::NoQuorum | ReadError::Behind { .. } => error::refusal(reason::NO_QUORUM, text),
-        ReadError::Busy => error::retry_later(reason::BUSY, text, SOON),
+        ReadError::Busy => error::retry_later(reason::BUSY, text, RETRY_DELAY),
         ReadError::Stopped => error::refusal(reason::STOPPING, text),
     }
 }

@@ -11,17 +11,17 @@ use statemachine::{GpuTypeId, State, TenantId};
 use tonic::{Request, Response, Status};
 
 use super::operate::Author;
-use super::requests::{Fields, request_id};
+use super::requests::{FieldErrors, request_id};
 use super::{Api, view};
 use crate::leader::traces;
 
 #[tonic::async_trait]
 impl v1::tenants_server::Tenants for Api {
     async fn set_tenant(&self, request: Request<v1::SetTenantRequest>) -> Result<Response<v1::SetTenantReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let set = set_tenant(request)?;
-        self.operate(&author, id, Command::SetTenant(Box::new(set))).await?;
+        self.commit_operator_change(&author, id, Command::SetTenant(Box::new(set))).await?;
         Ok(Response::new(v1::SetTenantReply {}))
     }
 
@@ -29,9 +29,9 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::RemoveTenantRequest>,
     ) -> Result<Response<v1::RemoveTenantReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        self.operate(&author, id, Command::RemoveTenant { name: request.name }).await?;
+        self.commit_operator_change(&author, id, Command::RemoveTenant { name: request.name }).await?;
         Ok(Response::new(v1::RemoveTenantReply {}))
     }
 
@@ -48,7 +48,7 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::SetPriorityRequest>,
     ) -> Result<Response<v1::SetPriorityReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let class = request.priority.unwrap_or_default();
         let set = SetPriority {
@@ -59,7 +59,7 @@ impl v1::tenants_server::Tenants for Api {
             preempts: class.preempts,
             preemptible: class.preemptible,
         };
-        self.operate(&author, id, Command::SetPriority(set)).await?;
+        self.commit_operator_change(&author, id, Command::SetPriority(set)).await?;
         Ok(Response::new(v1::SetPriorityReply {}))
     }
 
@@ -67,9 +67,9 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::RemovePriorityRequest>,
     ) -> Result<Response<v1::RemovePriorityReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        self.operate(&author, id, Command::RemovePriority { name: request.name }).await?;
+        self.commit_operator_change(&author, id, Command::RemovePriority { name: request.name }).await?;
         Ok(Response::new(v1::RemovePriorityReply {}))
     }
 
@@ -91,7 +91,7 @@ impl v1::tenants_server::Tenants for Api {
     }
 
     async fn set_policy(&self, request: Request<v1::SetPolicyRequest>) -> Result<Response<v1::SetPolicyReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let order = request.order.as_deref().map(order_by).transpose()?;
         let set = SetPolicy {
@@ -109,7 +109,7 @@ impl v1::tenants_server::Tenants for Api {
             lease_ms: request.lease_ms,
             trace_collector: request.trace_collector.as_deref().map(collector).transpose()?,
         };
-        self.operate(&author, id, Command::SetPolicy(set)).await?;
+        self.commit_operator_change(&author, id, Command::SetPolicy(set)).await?;
         Ok(Response::new(v1::SetPolicyReply {}))
     }
 
@@ -138,9 +138,9 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::SetLicenseRequest>,
     ) -> Result<Response<v1::SetLicenseReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
-        self.operate(&author, id, Command::SetLicense { name: request.name, count: request.count }).await?;
+        self.commit_operator_change(&author, id, Command::SetLicense { name: request.name, count: request.count }).await?;
         Ok(Response::new(v1::SetLicenseReply {}))
     }
 
@@ -162,12 +162,12 @@ impl v1::tenants_server::Tenants for Api {
         &self,
         request: Request<v1::SetPartitionRequest>,
     ) -> Result<Response<v1::SetPartitionReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let id = request_id(&request.request_id)?;
         let asked = request.partition.unwrap_or_default();
         let name = asked.name.clone();
         let partition = if request.remove { None } else { Some(partition(&asked)?) };
-        self.operate(&author, id, Command::SetPartition { name, partition }).await?;
+        self.commit_operator_change(&author, id, Command::SetPartition { name, partition }).await?;
         Ok(Response::new(v1::SetPartitionReply {}))
     }
 
@@ -195,7 +195,7 @@ impl v1::tenants_server::Tenants for Api {
 }
 
 fn partition(asked: &v1::Partition) -> Result<Partition, Status> {
-    let mut fields = Fields::default();
+    let mut fields = FieldErrors::default();
     let constraint = asked.constraint.parse().map_err(|what: String| fields.refuse("constraint", what));
     fields.done(Partition {
         constraint: constraint.unwrap_or_default(),
@@ -219,7 +219,7 @@ fn order_by(name: &str) -> Result<OrderBy, Status> {
 }
 
 fn set_tenant(request: v1::SetTenantRequest) -> Result<SetTenant, Status> {
-    let mut fields = Fields::default();
+    let mut fields = FieldErrors::default();
     let counts = |counts: Option<v1::TypeCounts>| {
         counts.map(|counts| counts.counts.into_iter().map(|(slug, n)| (slug.to_ascii_lowercase(), n)).collect())
     };
@@ -302,7 +302,7 @@ fn show(state: &State, tenant: &Tenant, depth: u32, share: Share) -> v1::Tenant 
         default_limit_ms: policy.default_limit_ms,
         max_limit_ms: policy.max_limit_ms,
         max_pending: policy.max_pending,
-        max_pending_per_user: state.most_pending_of_user(tenant),
+        max_pending_per_user: state.max_pending_per_user(tenant),
         default_priority_class: policy.default_class.clone(),
         owners: policy.owners.clone(),
         members: policy.members.clone(),

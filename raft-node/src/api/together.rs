@@ -10,19 +10,19 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
 /// A connection accepted from a client or an agent.
-pub(super) struct Accepted<S> {
+pub(super) struct BatchingConnection<S> {
     stream: S,
     /// Whether a turn has passed since the last flush.
     waited: bool,
 }
 
-impl<S> Accepted<S> {
+impl<S> BatchingConnection<S> {
     pub(super) fn new(stream: S) -> Self {
         Self { stream, waited: false }
     }
 }
 
-impl<S: Connected> Connected for Accepted<S> {
+impl<S: Connected> Connected for BatchingConnection<S> {
     type ConnectInfo = S::ConnectInfo;
 
     fn connect_info(&self) -> S::ConnectInfo {
@@ -30,14 +30,14 @@ impl<S: Connected> Connected for Accepted<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Accepted<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for BatchingConnection<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, into)
     }
 }
 
 /// Takes one buffer at a time, by the default `poll_write_vectored`: HTTP/2 then copies small messages into one buffer.
-impl<S: AsyncWrite + Unpin> AsyncWrite for Accepted<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for BatchingConnection<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if !std::mem::replace(&mut self.waited, true) {
             // A task that wakes itself is queued behind all that are ready.
@@ -71,7 +71,7 @@ mod tests {
     async fn before_each_flush_a_connection_waits_one_turn() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut peer = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let mut accepted = Accepted::new(listener.accept().await.unwrap().0);
+        let mut accepted = BatchingConnection::new(listener.accept().await.unwrap().0);
         assert!(!accepted.is_write_vectored());
         for _ in 0..2 {
             let mut polls = Vec::new();

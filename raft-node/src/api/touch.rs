@@ -12,31 +12,31 @@ use crate::read::ReadError;
 use crate::replica::Replica;
 
 /// Time between two questions to the group.
-const EVERY: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Without an answer for this long the replica counts as out of touch: longer than any election.
-const LOST: Duration = Duration::from_secs(6);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Clones share the result.
 #[derive(Clone)]
-pub struct Touch(watch::Sender<bool>);
+pub struct QuorumMonitor(watch::Sender<bool>);
 
-impl Default for Touch {
+impl Default for QuorumMonitor {
     fn default() -> Self {
         Self(watch::Sender::new(true))
     }
 }
 
-impl Touch {
+impl QuorumMonitor {
     /// Asks the group for as long as this task lives. Without the task the replica always counts as in touch.
-    pub async fn keep(self, replica: Replica) {
+    pub async fn run(self, replica: Replica) {
         let mut heard = Instant::now();
         loop {
-            tokio::time::sleep(EVERY).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
             // Other errors, such as that of a replica that lags, still mean that the group answers.
             if !matches!(replica.read_index().await, Err(ReadError::NoLeader | ReadError::NoQuorum)) {
                 heard = Instant::now();
             }
-            let is_in_touch = heard.elapsed() < LOST;
+            let is_in_touch = heard.elapsed() < QUORUM_TIMEOUT;
             if self.0.send_replace(is_in_touch) && !is_in_touch {
                 tracing::warn!("no leader with a majority answers: watchers are sent to other replicas");
             }
@@ -59,7 +59,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_watcher_hears_of_a_lost_group() {
-        let touch = Touch::default();
+        let touch = QuorumMonitor::default();
         assert!(tokio::time::timeout(Duration::from_millis(10), touch.lost()).await.is_err());
         touch.0.send_replace(false);
         assert_eq!(touch.lost().await.code(), tonic::Code::Unavailable);

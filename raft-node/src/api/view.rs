@@ -7,10 +7,10 @@ use proto::v1;
 use scheduling::explain::Explainer;
 use scheduling::predict::{gbps, network_mbps, predict};
 use scheduling::reason::{PULLING, Reason};
-use scheduling::tables::Tables;
-use statemachine::people::few;
+use scheduling::tables::BandwidthCache;
+use statemachine::people::abbreviate_names;
 use statemachine::record::*;
-use statemachine::view::{ShownState, machine_abroad};
+use statemachine::view::{ShownState, remote_machine_name};
 use statemachine::{GpuTypeId, JobId, State, TaskKey, UserId};
 
 use super::why::start_unix_ms;
@@ -32,7 +32,7 @@ pub fn live(
     reader: Option<&Person>,
     id: JobId,
     reasons: &mut Explainer<'_>,
-    tables: &Tables,
+    tables: &BandwidthCache,
 ) -> Option<v1::Job> {
     live_with(state, reader, (id, state.body(id)), reasons, tables)
 }
@@ -43,7 +43,7 @@ pub fn live_with(
     reader: Option<&Person>,
     (id, body): (JobId, Option<&Body>),
     reasons: &mut Explainer<'_>,
-    tables: &Tables,
+    tables: &BandwidthCache,
 ) -> Option<v1::Job> {
     let job = state.jobs.get(&id)?;
     let view = state.job_view(id)?;
@@ -76,11 +76,11 @@ pub fn live_with(
     Some(shown)
 }
 
-fn parts_abroad((id, job): (JobId, &Job), cluster: &str, live: &Tried) -> Vec<v1::PlacedPart> {
+fn parts_abroad((id, job): (JobId, &Job), cluster: &str, live: &RemoteAttempt) -> Vec<v1::PlacedPart> {
     let ranks = u32::from(job.spec.shape.ranks_per_node);
     let state = if live.started_ms.is_some() { PartState::Started } else { PartState::Held };
     let part = |(nth, (name, slots)): (usize, &(String, Vec<u8>))| v1::PlacedPart {
-        node: machine_abroad(cluster, name),
+        node: remote_machine_name(cluster, name),
         address: proto::abroad::address(id.0, nth),
         gpu_slots: slots.iter().map(|slot| u32::from(*slot)).collect(),
         first_rank: nth as u32 * ranks,
@@ -98,18 +98,18 @@ pub fn home(origin: &Origin) -> String {
 
 /// "pulling debian:12 on n1", while machines fetch the image of the attempt's job. `image`: empty if the reader may not know it.
 pub fn pulling(state: &State, lease: &Lease, image: &str) -> Option<String> {
-    let nodes = few(lease.fetch.nodes.iter().map(|node| state.node_name(*node)));
+    let nodes = abbreviate_names(lease.fetch.nodes.iter().map(|node| state.node_name(*node)));
     let image = if image.is_empty() { "its image" } else { image };
     (!nodes.is_empty()).then(|| format!("pulling {image} on {nodes}"))
 }
 
 /// A task of an array that is not a job of its own: the array's data under the id that is set aside for the task.
-pub fn unbegun(
+pub fn unstarted_task(
     state: &State,
     reader: Option<&Person>,
     id: JobId,
     reasons: &mut Explainer<'_>,
-    tables: &Tables,
+    tables: &BandwidthCache,
 ) -> Option<v1::Job> {
     let (array, index) = state.unbegun_task(id)?;
     let of = &state.jobs.get(&array)?.value;
@@ -191,7 +191,7 @@ fn shown(
     body: Option<&Body>,
     task: Option<&Task>,
 ) -> v1::Job {
-    let seen = state.seen(reader.map(Person::reader), &job.value, body, task);
+    let seen = state.redacted(reader.map(Person::reader), &job.value, body, task);
     let (record, task) = (&*seen.job, seen.task.as_deref());
     let mod_revision =
         state.tasks.get(&TaskKey::only(id)).map(|task| task.mod_rev).unwrap_or_default().max(job.mod_rev);
@@ -234,7 +234,7 @@ fn shown(
             true => Vec::new(),
             false => progress.unbegun(array),
         }),
-        details_for: if seen.is_partial { few(state.owners_of_job(record.user, record.tenant)) } else { String::new() },
+        details_for: if seen.is_partial { abbreviate_names(state.owners_of_job(record.user, record.tenant)) } else { String::new() },
         ..Default::default()
     }
 }
@@ -339,13 +339,13 @@ pub fn device_numbers(devices: &Devices) -> HashMap<String, v1::DeviceNumbers> {
 }
 
 /// One line for each part with GPUs: how fast they are connected, by the model that chose them.
-fn why(state: &State, lease: &Lease, tables: &Tables) -> Vec<String> {
+fn why(state: &State, lease: &Lease, tables: &BandwidthCache) -> Vec<String> {
     let line = |part: &Part| {
         let node = &state.nodes.get(&part.node)?.value;
         if part.gpus == 0 {
             return None;
         }
-        let table = tables.of(state.classes.get(&node.class)?);
+        let table = tables.for_class(state.classes.get(&node.class)?);
         let text = predict(&table, part.gpus).text;
         let network = match (lease.parts.len(), network_mbps(&table, part.gpus)) {
             (1, _) | (_, 0) => String::new(),

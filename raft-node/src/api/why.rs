@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use proto::v1;
 use scheduling::plan::Cache;
 use scheduling::reason::{PULLING, Reason, advice_on};
-use scheduling::why::{Change, Holder, Why, why_after};
-use scheduling::{Outlook, Start};
-use statemachine::command::{Command, PlacePart, SubmitJob};
+use scheduling::why::{Suggestion, Holder, Why, why_after};
+use scheduling::{Forecast, Start};
+use statemachine::command::{Command, PlacementPart, SubmitJob};
 use statemachine::record::{AttemptRow, Job, Phase, StoredReply, VerdictKind};
 use statemachine::{Cmd, Entry, JobId, Outcome, Reply, State, TaskKey};
 use tokio::sync::{Mutex, OwnedMutexGuard};
@@ -20,25 +20,25 @@ use crate::people::Person;
 
 /// Steps for the estimates of one outlook, beyond those of its planning cycle. In a long queue only the front gets
 /// estimates.
-const ESTIMATE_STEPS: u64 = 400_000;
-/// An outlook that took at least this long to make is reused for `REST` times as long as it took.
-const COSTLY: Duration = Duration::from_millis(50);
-const REST: u32 = 10;
+const MAX_ESTIMATE_STEPS: u64 = 400_000;
+/// An outlook that took at least this long to make is reused for `CACHE_TTL_FACTOR` times as long as it took.
+const SLOW_PLAN_THRESHOLD: Duration = Duration::from_millis(50);
+const CACHE_TTL_FACTOR: u32 = 10;
 /// How long an outlook is reused for the same log index.
-const SAME: Duration = Duration::from_secs(1);
+const SAME_INDEX_TTL: Duration = Duration::from_secs(1);
 
 /// The newest outlook of this replica, made on request.
 #[derive(Clone, Default)]
-pub struct Outlooks(Arc<Mutex<Kept>>);
+pub struct EstimateCache(Arc<Mutex<CacheState>>);
 
 #[derive(Default)]
-struct Kept {
+struct CacheState {
     cache: Cache,
-    newest: Option<Made>,
+    newest: Option<CachedEstimate>,
 }
 
-struct Made {
-    outlook: Arc<Outlook>,
+struct CachedEstimate {
+    outlook: Arc<Forecast>,
     /// Applied log index of its state.
     index: u64,
     at: Instant,
@@ -50,8 +50,8 @@ impl Api {
     pub(super) async fn why(&self, state: State, reader: Option<Person>, job: JobId) -> Result<v1::Why, Status> {
         self.ask_for_silence().await;
         let kept = self.outlooks.0.clone().lock_owned().await;
-        let (unheard, last) = (self.unheard(&state), self.planned(&state));
-        let present = self.present(&state, &unheard).into_owned();
+        let (unheard, last) = (self.silent_nodes(&state), self.planner_memory(&state));
+        let present = self.planning_state(&state, &unheard).into_owned();
         blocking(kept, move |kept| {
             let why = why_after(&present, &mut kept.cache, state.front_task(job), &unheard, last);
             answer(&state, reader.as_ref(), why, job)
@@ -67,24 +67,24 @@ impl Api {
     }
 
     /// The outlook of this state, or one that is at most `age` old; a costly one may be older.
-    pub(super) async fn outlook(&self, state: &State, age: Duration) -> Result<Arc<Outlook>, Status> {
+    pub(super) async fn outlook(&self, state: &State, age: Duration) -> Result<Arc<Forecast>, Status> {
         self.ask_for_silence().await;
         let kept = self.outlooks.0.clone().lock_owned().await;
         let index = state.meta.applied.index;
-        let rested = |made: &Made| if made.took < COSTLY { age } else { age.max(made.took * REST) };
+        let rested = |made: &CachedEstimate| if made.took < SLOW_PLAN_THRESHOLD { age } else { age.max(made.took * CACHE_TTL_FACTOR) };
         let fresh =
-            |made: &&Made| made.at.elapsed() <= rested(made) || made.index == index && made.at.elapsed() <= SAME;
+            |made: &&CachedEstimate| made.at.elapsed() <= rested(made) || made.index == index && made.at.elapsed() <= SAME_INDEX_TTL;
         if let Some(made) = kept.newest.as_ref().filter(fresh) {
             return Ok(made.outlook.clone());
         }
-        let (unheard, last) = (self.unheard(state), self.planned(state));
-        let state = self.present(state, &unheard).into_owned();
+        let (unheard, last) = (self.silent_nodes(state), self.planner_memory(state));
+        let state = self.planning_state(state, &unheard).into_owned();
         blocking(kept, move |kept| {
             // The first outlook also builds the tables that later ones use, so its time does not count.
             let (first, began) = (kept.newest.is_none(), Instant::now());
-            let outlook = Arc::new(Outlook::after(&state, &mut kept.cache, &unheard, ESTIMATE_STEPS, last));
+            let outlook = Arc::new(Forecast::after(&state, &mut kept.cache, &unheard, MAX_ESTIMATE_STEPS, last));
             let took = if first { Duration::ZERO } else { began.elapsed() };
-            kept.newest = Some(Made { outlook: outlook.clone(), index, at: Instant::now(), took });
+            kept.newest = Some(CachedEstimate { outlook: outlook.clone(), index, at: Instant::now(), took });
             outlook
         })
         .await
@@ -93,8 +93,8 @@ impl Api {
 
 /// Plans on a blocking thread, off those that serve calls. The lock makes the next plan wait.
 async fn blocking<T: Send + 'static>(
-    mut kept: OwnedMutexGuard<Kept>,
-    work: impl FnOnce(&mut Kept) -> T + Send + 'static,
+    mut kept: OwnedMutexGuard<CacheState>,
+    work: impl FnOnce(&mut CacheState) -> T + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(move || work(&mut kept)).await;
     done.map_err(|_| Status::internal("the planner panicked; the log of this replica says where"))
@@ -124,7 +124,7 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
         ..Default::default()
     };
     match why {
-        Some(why) => told(state, reader, why, about),
+        Some(why) => to_proto(state, reader, why, about),
         None => match pulls(state, reader, job) {
             Some(reason) => v1::Why { code: PULLING.into(), reason, advice: advice_on(PULLING).into(), ..about },
             None => about,
@@ -134,7 +134,7 @@ fn answer(state: &State, reader: Option<&Person>, why: Option<Why>, job: JobId) 
 
 /// The nodes that the job avoids because it or its array failed there, if the reader may know how attempts ended.
 fn exclusions(state: &State, reader: Option<&Person>, id: JobId, waits: bool) -> Vec<String> {
-    let is_visible = |job: &&Job| !state.seen(reader.map(Person::reader), job, None, None).is_partial;
+    let is_visible = |job: &&Job| !state.redacted(reader.map(Person::reader), job, None, None).is_partial;
     let job = state.jobs.get(&id).map(|job| &job.value).filter(is_visible);
     let Some(job) = job.filter(|job| waits || job.array().is_some()) else { return Vec::new() };
     let of_array = state.excluded_by_array(job).map(|(node, suspect)| {
@@ -181,11 +181,11 @@ fn beside_held(state: &State, id: JobId) -> Option<String> {
 fn pulls(state: &State, reader: Option<&Person>, id: JobId) -> Option<String> {
     let job = &state.jobs.get(&id)?.value;
     let Phase::Leased { token } = state.tasks.get(&TaskKey::only(id))?.value.phase else { return None };
-    let body = state.seen(reader.map(Person::reader), job, state.body(id), None).body;
+    let body = state.redacted(reader.map(Person::reader), job, state.body(id), None).body;
     view::pulling(state, &state.leases.get(&token)?.value, body.map_or("", |body| &body.container.image))
 }
 
-fn told(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1::Why {
+fn to_proto(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1::Why {
     let parts = why.placed.iter().flat_map(|place| {
         let ranks = state.jobs.get(&place.task.job).map_or(0, |job| u32::from(job.value.spec.shape.ranks_per_node));
         place.parts.iter().enumerate().map(move |(nth, part)| planned(state, part, nth as u32 * ranks, ranks))
@@ -234,7 +234,7 @@ fn told(state: &State, reader: Option<&Person>, why: Why, about: v1::Why) -> v1:
 /// The last attempt of a job that waits again, if the reader may know how it ended.
 fn last_attempt(state: &State, reader: Option<&Person>, id: JobId) -> Option<AttemptRow> {
     let (job, task) = (state.jobs.get(&id)?, state.tasks.get(&state.front_task(id))?);
-    let seen = state.seen(reader.map(Person::reader), &job.value, None, Some(&task.value));
+    let seen = state.redacted(reader.map(Person::reader), &job.value, None, Some(&task.value));
     seen.task.as_ref()?.attempts.back().filter(|_| !seen.is_partial).cloned()
 }
 
@@ -297,12 +297,12 @@ fn is_ending(state: &State, job: JobId) -> bool {
     state.leases.get(token).is_some_and(|lease| lease.value.verdict.is_some())
 }
 
-fn change(state: &State, change: &Change) -> v1::Change {
+fn change(state: &State, change: &Suggestion) -> v1::Change {
     let now = change.start == Start::Now;
     v1::Change { ask: change.ask.clone(), now, latest_unix_ms: start_unix_ms(state, change.start) }
 }
 
-fn planned(state: &State, part: &PlacePart, first_rank: u32, ranks: u32) -> v1::PlacedPart {
+fn planned(state: &State, part: &PlacementPart, first_rank: u32, ranks: u32) -> v1::PlacedPart {
     v1::PlacedPart {
         node_id: part.node.0,
         node: state.node_name(part.node).to_owned(),

@@ -8,43 +8,43 @@ use planted::{Bug, planted};
 use statemachine::{NodeId, State};
 use tokio::sync::Notify;
 
-use super::keeper::{Answer, Keeper};
-use super::{LeaderContext, Link};
+use super::keeper::{HeartbeatResponse, LeaseTracker};
+use super::{LeaderContext, AgentStream};
 use proto::v1;
 
 /// Heartbeats that may wait for the next check. Agents send one each 2 s, so this covers a check that is late by
 /// seconds at 10,000 agents. Beyond it the oldest are dropped: the agent's next heartbeat makes up for it.
-const MOST_PENDING: usize = 65_536;
+const MAX_PENDING: usize = 65_536;
 
 /// Time in which heartbeats gather for one check, so that thousands of agents cost tens of checks a second.
-const GATHER: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// One heartbeat as received.
 #[derive(Clone)]
-pub struct Beat {
+pub struct ReceivedHeartbeat {
     pub node: NodeId,
     pub epoch: u64,
     pub number: u64,
-    pub link: Link,
+    pub link: AgentStream,
 }
 
 #[derive(Default)]
 pub(super) struct PendingHeartbeats {
-    beats: Mutex<Vec<Beat>>,
+    beats: Mutex<Vec<ReceivedHeartbeat>>,
     filled: Notify,
 }
 
 impl PendingHeartbeats {
-    pub(super) fn put(&self, beat: Beat) {
+    pub(super) fn put(&self, beat: ReceivedHeartbeat) {
         let mut beats = self.beats.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        if beats.len() >= MOST_PENDING {
+        if beats.len() >= MAX_PENDING {
             beats.remove(0);
         }
         beats.push(beat);
         self.filled.notify_one();
     }
 
-    fn take(&self) -> Vec<Beat> {
+    fn take(&self) -> Vec<ReceivedHeartbeat> {
         std::mem::take(&mut self.beats.lock().unwrap_or_else(|poisoned| poisoned.into_inner()))
     }
 }
@@ -53,7 +53,7 @@ impl PendingHeartbeats {
 pub(super) async fn run(context: Arc<LeaderContext>) {
     loop {
         context.beats.filled.notified().await;
-        tokio::time::sleep(GATHER).await;
+        tokio::time::sleep(BATCH_DELAY).await;
         let beats = context.beats.take();
         if beats.is_empty() {
             continue;
@@ -70,12 +70,12 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
     }
 }
 
-fn answer(context: &LeaderContext, beats: &[Beat]) {
+fn answer(context: &LeaderContext, beats: &[ReceivedHeartbeat]) {
     // On an acknowledgement an agent starts the parts in its newest desired set, so parts whose end was proposed must
     // leave the set first.
     // The same holds for guests whose right to live has ended.
     let ending = {
-        let mut keeper = context.keeper();
+        let mut keeper = context.lease_tracker();
         &keeper.rights.review(&context.replica.state(), context.now_ms()) | &keeper.ending_nodes()
     };
     if !ending.is_empty() {
@@ -83,7 +83,7 @@ fn answer(context: &LeaderContext, beats: &[Beat]) {
     }
     let state = context.replica.state();
     // The keeper stays locked until the answers are sent, so that no end is proposed in between.
-    let keeper = context.keeper();
+    let keeper = context.lease_tracker();
     // Their ends were proposed after `ending` was read: their next heartbeats are answered instead.
     let late = &keeper.ending_nodes() - &ending;
     for beat in beats.iter().filter(|beat| !late.contains(&beat.node)) {
@@ -92,16 +92,16 @@ fn answer(context: &LeaderContext, beats: &[Beat]) {
 }
 
 /// The answer to one heartbeat, from state applied behind a quorum check that began after its receipt.
-pub fn answer_to(keeper: &Keeper, state: &State, node: NodeId, epoch: u64, number: u64) -> v1::leader_message::What {
+pub fn answer_to(keeper: &LeaseTracker, state: &State, node: NodeId, epoch: u64, number: u64) -> v1::leader_message::What {
     match keeper.answer(state, node, epoch) {
-        Answer::Extend(tokens) => v1::leader_message::What::Ack(v1::HeartbeatAck {
+        HeartbeatResponse::Extend(tokens) => v1::leader_message::What::Ack(v1::HeartbeatAck {
             epoch,
             heartbeat: number,
             tokens: tokens.into_iter().map(|token| token.0).collect(),
             incarnation: state.meta.generation,
             ..Default::default()
         }),
-        Answer::Reregister { superseded, reason } => {
+        HeartbeatResponse::Reregister { superseded, reason } => {
             v1::leader_message::What::Reregister(v1::Reregister { reason, superseded })
         }
     }

@@ -20,7 +20,7 @@ fn locked<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Certificates {
-    pub fn note(&self, node: NodeId, message: &v1::AgentMessage) {
+    pub fn record(&self, node: NodeId, message: &v1::AgentMessage) {
         let mut known = locked(&self.known);
         if message.ca.is_empty() {
             known.remove(&node);
@@ -30,11 +30,11 @@ impl Certificates {
     }
 
     /// From now on all machines are told to get a certificate of this CA, and perhaps to use it.
-    pub fn want(&self, ca: &str, in_use: bool) {
+    pub fn set_target(&self, ca: &str, in_use: bool) {
         *locked(&self.wanted) = (ca.to_owned(), in_use);
     }
 
-    pub fn tell(&self, ack: &mut v1::HeartbeatAck) {
+    pub fn fill_ack(&self, ack: &mut v1::HeartbeatAck) {
         let wanted = locked(&self.wanted);
         ack.ca.clone_from(&wanted.0);
         ack.use_ca = wanted.1;

@@ -9,19 +9,19 @@ use std::time::Duration;
 use scheduling::order::Position;
 use scheduling::plan::{Limits, Memory, Plan};
 
-use super::pace::Pace;
+use super::pace::RateLimiter;
 
 /// While changes go on, those within this time share one cycle.
-const COALESCE: Duration = Duration::from_millis(2);
+const COALESCE_INTERVAL: Duration = Duration::from_millis(2);
 /// While changes never stop, the planner rests this many times as long as its last cycle took. So long cycles use at
 /// most a quarter of a core, and so do the others.
-const REST: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 /// A cycle of more steps is long: it takes some milliseconds.
-const QUICK_STEPS: u64 = 4_096;
+const MAX_QUICK_STEPS: u64 = 4_096;
 /// A cycle for the front of the queue ends behind so many jobs that don't start.
-pub(super) const FRONT: usize = 128;
+pub(super) const MAX_FRONT_JOBS: usize = 128;
 /// A new cycle begins after this time even without a change: a node may have gone silent.
-pub(super) const IDLE: Duration = Duration::from_secs(2);
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What a cycle has cost.
 #[derive(Clone, Copy)]
@@ -31,8 +31,8 @@ pub struct Cost {
 }
 
 impl Cost {
-    pub fn of(plan: &Plan, took: Duration) -> Self {
-        Self { took, is_long: plan.steps > QUICK_STEPS }
+    pub fn from_plan(plan: &Plan, took: Duration) -> Self {
+        Self { took, is_long: plan.steps > MAX_QUICK_STEPS }
     }
 }
 
@@ -41,14 +41,14 @@ pub struct Cycles {
     /// Of the next cycle outside a rest.
     limits: Limits,
     front: usize,
-    pace: Pace,
+    pace: RateLimiter,
     rests_until: Option<Duration>,
     is_quick: bool,
-    last: Last,
+    last: LastCycle,
 }
 
 /// How the last cycle ended.
-enum Last {
+enum LastCycle {
     Complete,
     /// At the end of the front. It knows nothing of the jobs further behind, and leaves memory and position alone.
     Front,
@@ -62,13 +62,13 @@ enum Last {
 impl Cycles {
     /// `front`: a cycle within a rest ends behind so many jobs that don't start.
     pub fn new(front: usize) -> Self {
-        let (limits, pace) = (Limits::of_leader(), Pace::of(COALESCE));
-        Self { limits, front, pace, rests_until: None, is_quick: false, last: Last::Complete }
+        let (limits, pace) = (Limits::for_leader(), RateLimiter::new(COALESCE_INTERVAL));
+        Self { limits, front, pace, rests_until: None, is_quick: false, last: LastCycle::Complete }
     }
 
     /// The longest wait for a change.
     pub fn idle(&self, now: Duration) -> Duration {
-        self.rests_until.map_or(IDLE, |end| IDLE.min(end.saturating_sub(now)))
+        self.rests_until.map_or(IDLE_INTERVAL, |end| IDLE_INTERVAL.min(end.saturating_sub(now)))
     }
 
     /// The pause between a change and the look at it. Call it once for each look.
@@ -83,7 +83,7 @@ impl Cycles {
 
     /// Those of the next cycle.
     pub fn limits(&self) -> Limits {
-        if self.rests_until.is_some() { self.limits.of_front(self.front) } else { self.limits.clone() }
+        if self.rests_until.is_some() { self.limits.for_queue_front(self.front) } else { self.limits.clone() }
     }
 
     /// What the last cycle that did not end at the front has left for the next ones.
@@ -110,20 +110,20 @@ impl Cycles {
     pub fn planned(&mut self, plan: &Plan, memory: Arc<Memory>, cost: Cost, now: Duration) {
         // A cycle within a rest may be long, too: few jobs cost many steps on many machines.
         if self.rests_until.is_some() || !cost.is_long {
-            self.pace.owe(cost.took * REST, now);
+            self.pace.add_delay(cost.took * PAUSE_FACTOR, now);
         }
         if self.ends_at_front(plan) {
-            self.last = Last::Front;
+            self.last = LastCycle::Front;
             return;
         }
-        self.rests_until = cost.is_long.then(|| now + cost.took * REST);
+        self.rests_until = cost.is_long.then(|| now + cost.took * PAUSE_FACTOR);
         self.is_quick = !cost.is_long && !plan.unfinished;
         self.limits.memory = memory;
         self.last = match plan.unfinished {
             true => {
-                Last::Unfinished { reached: plan.reached.clone(), is_out_of_steps: plan.steps >= self.limits.steps }
+                LastCycle::Unfinished { reached: plan.reached.clone(), is_out_of_steps: plan.steps >= self.limits.steps }
             }
-            false => Last::Complete,
+            false => LastCycle::Complete,
         };
     }
 
@@ -134,13 +134,13 @@ impl Cycles {
 
     /// Apply has accepted so many of the plan's placements and preemptions. True = nothing more can start before a change.
     pub fn applied(&mut self, accepted: usize) -> bool {
-        match std::mem::replace(&mut self.last, Last::Complete) {
-            Last::Front => {}
-            Last::Complete => self.limits.after = None,
+        match std::mem::replace(&mut self.last, LastCycle::Complete) {
+            LastCycle::Front => {}
+            LastCycle::Complete => self.limits.after = None,
             // A cycle that ran out of steps continues behind the last job that it looked at, whatever it placed, so that
             // jobs behind many blocked ones get their turn. A cycle that reached its limit of placements begins again at
             // the front.
-            Last::Unfinished { reached, is_out_of_steps } => {
+            LastCycle::Unfinished { reached, is_out_of_steps } => {
                 self.limits.after = reached.filter(|_| accepted == 0 || is_out_of_steps);
                 return false;
             }

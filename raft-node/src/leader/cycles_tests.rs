@@ -13,7 +13,7 @@ fn unfinished(steps: u64) -> Plan {
 
 /// Ends a cycle at `now`, of which apply accepts so many placements. A step takes 250 ns.
 fn end(cycles: &mut Cycles, plan: &Plan, accepted: usize, now: Duration) -> bool {
-    cycles.planned(plan, Arc::default(), Cost::of(plan, took(plan)), now);
+    cycles.planned(plan, Arc::default(), Cost::from_plan(plan, took(plan)), now);
     cycles.applied(accepted)
 }
 
@@ -22,7 +22,7 @@ fn took(plan: &Plan) -> Duration {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct Observed {
     /// Part of a core.
     load: f64,
     /// Cycles that came to the end of the queue.
@@ -31,13 +31,13 @@ struct Seen {
 }
 
 /// A minute in which changes never stop.
-fn under_load(front: &Plan, whole: &Plan) -> Seen {
-    let (mut cycles, mut now, mut seen) = (Cycles::new(FRONT), Duration::ZERO, Seen::default());
+fn under_load(front: &Plan, whole: &Plan) -> Observed {
+    let (mut cycles, mut now, mut seen) = (Cycles::new(MAX_FRONT_JOBS), Duration::ZERO, Observed::default());
     while now < MINUTE {
         let pause = cycles.pause(now);
         now += pause;
         cycles.wake(now);
-        let plan = if cycles.limits().passed == FRONT { front } else { whole };
+        let plan = if cycles.limits().passed == MAX_FRONT_JOBS { front } else { whole };
         now += took(plan);
         end(&mut cycles, plan, 1, now);
         seen.load += took(plan).div_duration_f64(MINUTE);
@@ -56,7 +56,7 @@ fn the_front_of_a_long_queue_is_served_between_whole_cycles() {
 
 #[test]
 fn the_planner_takes_at_most_half_a_core() {
-    for whole in [100, QUICK_STEPS, QUICK_STEPS + 1, 40_000, 400_000] {
+    for whole in [100, MAX_QUICK_STEPS, MAX_QUICK_STEPS + 1, 40_000, 400_000] {
         // Few jobs on many machines: the front is the whole queue.
         let fronts = [1, whole / 100, whole / 2, whole].map(unfinished).into_iter().chain([complete(whole)]);
         for front in fronts {
@@ -68,22 +68,22 @@ fn the_planner_takes_at_most_half_a_core() {
 
 #[test]
 fn a_whole_cycle_follows_the_rest_without_a_change() {
-    let mut cycles = Cycles::new(FRONT);
+    let mut cycles = Cycles::new(MAX_FRONT_JOBS);
     assert!(end(&mut cycles, &complete(400_000), 0, 100 * MS));
     cycles.wake(150 * MS);
     assert!(end(&mut cycles, &unfinished(2_000), 0, 151 * MS), "it waits, though it has not seen all jobs");
     assert_eq!((cycles.idle(151 * MS), cycles.idle(500 * MS)), (249 * MS, Duration::ZERO));
     cycles.wake(400 * MS);
-    assert_eq!((cycles.limits(), cycles.idle(400 * MS)), (Limits::of_leader(), IDLE));
+    assert_eq!((cycles.limits(), cycles.idle(400 * MS)), (Limits::for_leader(), IDLE_INTERVAL));
     assert!(!cycles.is_quick());
     assert!(!end(&mut cycles, &complete(100), 1, 401 * MS) && cycles.is_quick());
 }
 
 #[test]
 fn an_unfinished_cycle_is_continued_unless_its_placements_ended_it() {
-    let most = Limits::of_leader().steps;
+    let most = Limits::for_leader().steps;
     for (steps, accepted, goes_on) in [(most, 0, true), (most, 5, true), (most / 2, 0, true), (most / 2, 5, false)] {
-        let mut cycles = Cycles::new(FRONT);
+        let mut cycles = Cycles::new(MAX_FRONT_JOBS);
         assert!(!end(&mut cycles, &unfinished(steps), accepted, Duration::ZERO));
         assert_eq!(cycles.limits().after, None, "the front comes first");
         end(&mut cycles, &unfinished(2_000), 1, MS);
@@ -96,9 +96,9 @@ fn an_unfinished_cycle_is_continued_unless_its_placements_ended_it() {
 
 #[test]
 fn a_cycle_for_the_front_leaves_the_memory_alone() {
-    let (mut cycles, memory) = (Cycles::new(FRONT), Arc::<Memory>::default());
+    let (mut cycles, memory) = (Cycles::new(MAX_FRONT_JOBS), Arc::<Memory>::default());
     let whole = complete(400_000);
-    cycles.planned(&whole, memory.clone(), Cost::of(&whole, took(&whole)), Duration::ZERO);
+    cycles.planned(&whole, memory.clone(), Cost::from_plan(&whole, took(&whole)), Duration::ZERO);
     end(&mut cycles, &unfinished(2_000), 0, MS);
     assert!(Arc::ptr_eq(&cycles.limits().memory, &memory));
     cycles.queue_is_empty();

@@ -7,25 +7,25 @@ use std::time::Duration;
 use statemachine::{Cmd, Command, Revision, State};
 
 use super::LeaderContext;
-use super::keeper::Keeper;
+use super::keeper::LeaseTracker;
 
 /// How often a round begins.
-pub const PERIOD: Duration = Duration::from_millis(100);
+pub const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// Rounds between two questions to the keeper: silences and limits are seconds, not milliseconds.
-const KEEPER_EVERY: u64 = 5;
+const EXPIRY_CHECK_ROUNDS: u64 = 5;
 /// Rounds between two checks for compaction and retention.
-const HOUSEKEEPING_EVERY: u64 = 100;
+const HOUSEKEEPING_ROUNDS: u64 = 100;
 /// The actor that the log shows for the leader's own commands.
 pub const ACTOR: &str = "ares";
 
 pub(super) async fn run(context: Arc<LeaderContext>) {
-    let mut ticker = tokio::time::interval(PERIOD);
+    let mut ticker = tokio::time::interval(ROUND_INTERVAL);
     ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     for round in 0u64.. {
         ticker.tick().await;
         let state = context.replica.state();
         let (now_ms, cluster_now_ms) = (context.now_ms(), context.leadership.clock_ms());
-        let mut commands = due(&state, &mut context.keeper(), round, now_ms, cluster_now_ms);
+        let mut commands = due(&state, &mut context.lease_tracker(), round, now_ms, cluster_now_ms);
         let wall_ms = context.replica.wall_ms(&context.leadership);
         commands.extend(calendar_due(&state, wall_ms).filter(|tick| !commands.contains(tick)));
         propose(&context, commands).await;
@@ -33,15 +33,15 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
 }
 
 /// The commands that are due in this round of the term, counted from 0. `now_ms`: the term's own monotonic clock.
-pub fn due(state: &State, keeper: &mut Keeper, round: u64, now_ms: u64, cluster_now_ms: u64) -> Vec<Command> {
+pub fn due(state: &State, keeper: &mut LeaseTracker, round: u64, now_ms: u64, cluster_now_ms: u64) -> Vec<Command> {
     let mut commands = Vec::new();
     if state.next_due_ms().is_some_and(|due| due <= cluster_now_ms) {
         commands.push(Command::Tick);
     }
-    if round.is_multiple_of(KEEPER_EVERY) {
+    if round.is_multiple_of(EXPIRY_CHECK_ROUNDS) {
         commands.extend(keeper.due(state, now_ms, cluster_now_ms));
     }
-    if round % HOUSEKEEPING_EVERY == HOUSEKEEPING_EVERY - 1 {
+    if round % HOUSEKEEPING_ROUNDS == HOUSEKEEPING_ROUNDS - 1 {
         commands.extend(housekeeping(state));
     }
     commands

@@ -16,32 +16,32 @@ use trust::Tls;
 use super::LeaderContext;
 
 /// How long the machines have to answer. An agent waits for two seconds.
-const PATIENCE: Duration = Duration::from_millis(1_200);
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// Machines that are asked at a time.
-const ASKED: usize = 64;
+const MAX_CONCURRENT_QUERIES: usize = 64;
 /// How long a search that found nothing stands for jobs that need the same.
-const STANDS: Duration = Duration::from_secs(10);
+const NEGATIVE_CACHE_TTL: Duration = Duration::from_secs(10);
 /// A machine that has been silent for longer is not waited for.
-const RETURNS_MS: u64 = 600_000;
+const MAX_SILENCE_MS: u64 = 600_000;
 /// So many attempts of a job in a row are given back for a machine that does not answer: for about two minutes, by the
 /// usual waits.
-const TRIES: u16 = 7;
+const MAX_REQUEUES: u16 = 7;
 
 /// What was sought: its name, the job's user and its shape.
-type Sought = (String, String, Shape);
+type SearchKey = (String, String, Shape);
 
 /// What no machine had lately.
 #[derive(Default)]
-pub struct Nowhere(Mutex<BTreeMap<Sought, Instant>>);
+pub struct NegativeCache(Mutex<BTreeMap<SearchKey, Instant>>);
 
-impl Nowhere {
-    fn has(&self, sought: &Sought) -> bool {
+impl NegativeCache {
+    fn has(&self, sought: &SearchKey) -> bool {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.retain(|_, at| at.elapsed() < STANDS);
+        known.retain(|_, at| at.elapsed() < NEGATIVE_CACHE_TTL);
         known.contains_key(sought)
     }
 
-    fn note(&self, sought: Sought) {
+    fn note(&self, sought: SearchKey) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(sought, Instant::now());
     }
 }
@@ -59,7 +59,7 @@ struct Search {
 
 impl LeaderContext {
     /// What becomes of an attempt that this machine can't start for want of `lacks`. `body`: what agents are shown of its job.
-    pub async fn seek(&self, at: (NodeId, Token), lacks: String, body: v1::JobBody) -> v1::SeekReply {
+    pub async fn search_other_nodes(&self, at: (NodeId, Token), lacks: String, body: v1::JobBody) -> v1::SeekReply {
         let Some(search) = self.search(&self.replica.state(), at) else { return v1::SeekReply::default() };
         let sought = (lacks, body.user.clone(), search.shape.clone());
         if self.nowhere.has(&sought) {
@@ -84,16 +84,16 @@ impl LeaderContext {
         }
         let gpus = lease.parts.iter().map(|part| part.gpu_order.len()).sum();
         let shape = state.jobs.get(&lease.task.job)?.value.spec.shape_of(lease.parts.len(), gpus)?.into_owned();
-        let (unheard, now_ms) = (self.unheard(state), self.now_ms());
+        let (unheard, now_ms) = (self.silent_nodes(state), self.now_ms());
         let others = state.nodes.iter().filter(|(id, node)| **id != asker && could_run(&node.value, &shape));
         let (silent, heard): (Vec<_>, Vec<_>) = others.partition(|(id, _)| unheard.contains(*id));
-        let keeper = self.keeper();
-        let may_return = |id: &NodeId| keeper.heard_ms_ago(*id, now_ms).unwrap_or(now_ms) < RETURNS_MS;
+        let keeper = self.lease_tracker();
+        let may_return = |id: &NodeId| keeper.heard_ms_ago(*id, now_ms).unwrap_or(now_ms) < MAX_SILENCE_MS;
         Some(Search {
             needed: lease.parts.len(),
             addresses: heard.into_iter().map(|(_, node)| node.value.address.clone()).collect(),
             is_unsure: silent.into_iter().any(|(id, _)| may_return(id)),
-            may_wait: state.tasks.get(&lease.task).is_none_or(|task| task.value.excused_in_row < TRIES),
+            may_wait: state.tasks.get(&lease.task).is_none_or(|task| task.value.excused_in_row < MAX_REQUEUES),
             shape,
         })
     }
@@ -111,12 +111,12 @@ impl Search {
     async fn ask(&self, body: &v1::JobBody, tls: Option<Tls>) -> (usize, bool) {
         let (mut has_all, mut is_unsure) = (0, self.is_unsure);
         let (mut left, mut asked) = (self.addresses.clone().into_iter(), JoinSet::new());
-        for address in left.by_ref().take(ASKED) {
+        for address in left.by_ref().take(MAX_CONCURRENT_QUERIES) {
             asked.spawn(ask(address, body.clone(), tls.clone()));
         }
         let began = Instant::now();
         while has_all < self.needed {
-            match tokio::time::timeout(PATIENCE.saturating_sub(began.elapsed()), asked.join_next()).await {
+            match tokio::time::timeout(SEARCH_TIMEOUT.saturating_sub(began.elapsed()), asked.join_next()).await {
                 Ok(Some(Ok(Some(true)))) => has_all += 1,
                 Ok(Some(Ok(Some(false)))) => {}
                 Ok(Some(_)) => is_unsure = true,

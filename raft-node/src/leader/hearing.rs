@@ -10,17 +10,17 @@ use statemachine::record::{Node, Versioned};
 use statemachine::table::Table;
 use statemachine::{NodeId, State};
 
-use super::keeper::UNHEARD_MS;
+use super::keeper::HEARTBEAT_TIMEOUT_MS;
 
 /// Times are ms of the leader's own monotonic clock.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Hearing {
-    last: BTreeMap<NodeId, Last>,
-    kept: RefCell<Option<Silence>>,
+pub(super) struct FailureDetector {
+    last: BTreeMap<NodeId, LastHeartbeat>,
+    kept: RefCell<Option<SilenceCache>>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Last {
+struct LastHeartbeat {
     epoch: u64,
     at_ms: u64,
     /// A heartbeat came in this term. Otherwise `at_ms` only says from when the machine's leases count.
@@ -28,7 +28,7 @@ struct Last {
 }
 
 #[derive(Clone, Debug)]
-struct Silence {
+struct SilenceCache {
     /// The machines that it is about, and the first and last time at which it holds.
     nodes: Table<NodeId, Versioned<Node>>,
     from_ms: u64,
@@ -39,9 +39,9 @@ struct Silence {
     unusable: BTreeSet<NodeId>,
 }
 
-impl Last {
+impl LastHeartbeat {
     fn holds_until_ms(&self) -> u64 {
-        self.at_ms.saturating_add(UNHEARD_MS)
+        self.at_ms.saturating_add(HEARTBEAT_TIMEOUT_MS)
     }
 
     fn holds(&self, epoch: u64, now_ms: u64) -> bool {
@@ -49,22 +49,22 @@ impl Last {
     }
 }
 
-impl Hearing {
+impl FailureDetector {
     /// Notes a heartbeat. True if the machine was unusable before.
-    pub(super) fn hear(&mut self, node: NodeId, epoch: u64, at_ms: u64) -> bool {
-        let before = self.note(node, Last { epoch, at_ms, is_met: true });
+    pub(super) fn record_heartbeat(&mut self, node: NodeId, epoch: u64, at_ms: u64) -> bool {
+        let before = self.note(node, LastHeartbeat { epoch, at_ms, is_met: true });
         !before.is_some_and(|last| last.is_met && last.holds(epoch, at_ms))
     }
 
     /// From when the machine's leases count: its last heartbeat, or else the first time that this was asked.
     pub(super) fn count_from(&mut self, node: NodeId, epoch: u64, now_ms: u64) -> u64 {
         self.last_ms(node).unwrap_or_else(|| {
-            self.note(node, Last { epoch, at_ms: now_ms, is_met: false });
+            self.note(node, LastHeartbeat { epoch, at_ms: now_ms, is_met: false });
             now_ms
         })
     }
 
-    fn note(&mut self, node: NodeId, last: Last) -> Option<Last> {
+    fn note(&mut self, node: NodeId, last: LastHeartbeat) -> Option<LastHeartbeat> {
         if let Some(kept) = self.kept.get_mut() {
             kept.heard_since.insert(node);
         }
@@ -79,7 +79,7 @@ impl Hearing {
         !self.last.get(&node).is_some_and(|last| last.holds(epoch, now_ms))
     }
 
-    pub(super) fn unheard(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
+    pub(super) fn silent_nodes(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
         self.silence(state, now_ms).unheard.clone()
     }
 
@@ -87,10 +87,10 @@ impl Hearing {
         self.silence(state, now_ms).unusable.clone()
     }
 
-    fn silence(&self, state: &State, now_ms: u64) -> RefMut<'_, Silence> {
+    fn silence(&self, state: &State, now_ms: u64) -> RefMut<'_, SilenceCache> {
         RefMut::map(self.kept.borrow_mut(), |kept| {
             kept.take_if(|silence| !(silence.from_ms..=silence.until_ms).contains(&now_ms));
-            let silence = kept.get_or_insert_with(Silence::of_no_machines);
+            let silence = kept.get_or_insert_with(SilenceCache::of_no_machines);
             let before = std::mem::replace(&mut silence.nodes, state.nodes.clone());
             let heard = std::mem::take(&mut silence.heard_since);
             for node in state.nodes.changed_since(&before).chain(&heard) {
@@ -101,13 +101,13 @@ impl Hearing {
     }
 }
 
-impl Silence {
+impl SilenceCache {
     fn of_no_machines() -> Self {
         let (heard_since, unheard, unusable) = Default::default();
         Self { nodes: Table::default(), from_ms: 0, until_ms: u64::MAX, heard_since, unheard, unusable }
     }
 
-    fn judge(&mut self, node: NodeId, last: Option<&Last>, now_ms: u64) {
+    fn judge(&mut self, node: NodeId, last: Option<&LastHeartbeat>, now_ms: u64) {
         self.unheard.remove(&node);
         self.unusable.remove(&node);
         let Some(record) = self.nodes.get(&node) else { return };
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
     use crate::leader::world::{World, machine};
 
-    fn walked(hearing: &Hearing, state: &State, now_ms: u64) -> [BTreeSet<NodeId>; 2] {
+    fn walked(hearing: &FailureDetector, state: &State, now_ms: u64) -> [BTreeSet<NodeId>; 2] {
         let nodes = || state.nodes.iter().map(|(id, node)| (*id, node.value.epoch));
         let is_unheard = |(id, epoch): &(NodeId, u64)| hearing.is_unheard(*id, *epoch, now_ms);
         let is_unusable = |node: &(NodeId, u64)| is_unheard(node) || !hearing.last[&node.0].is_met;
@@ -147,7 +147,7 @@ mod tests {
     fn the_kept_answer_is_that_of_a_walk_over_all_machines() {
         for seed in 0..20 {
             let mut random = StdRng::seed_from_u64(seed);
-            let (mut world, mut hearing, mut now_ms) = (World::new(), Hearing::default(), 0u64);
+            let (mut world, mut hearing, mut now_ms) = (World::new(), FailureDetector::default(), 0u64);
             let (mut known, mut states) = (Vec::new(), vec![world.state.clone()]);
             for _ in 0..400 {
                 match random.random_range(0..20) {
@@ -157,18 +157,18 @@ mod tests {
                         known.push(world.register(machine(&format!("n{number}"), number, 1)));
                         states.push(world.state.clone());
                     }
-                    1 => now_ms = now_ms.saturating_sub(UNHEARD_MS / 4),
-                    2..7 => now_ms += [1, UNHEARD_MS / 4, UNHEARD_MS][random.random_range(0..3)],
+                    1 => now_ms = now_ms.saturating_sub(HEARTBEAT_TIMEOUT_MS / 4),
+                    2..7 => now_ms += [1, HEARTBEAT_TIMEOUT_MS / 4, HEARTBEAT_TIMEOUT_MS][random.random_range(0..3)],
                     step => {
                         let (node, epoch) = known[known.len() - 1 - random.random_range(0..known.len().min(5))];
                         match step {
                             7 => drop(hearing.count_from(node, epoch, now_ms)),
-                            _ => drop(hearing.hear(node, epoch, now_ms)),
+                            _ => drop(hearing.record_heartbeat(node, epoch, now_ms)),
                         }
                     }
                 }
                 let state = &states[states.len() - 1 - random.random_range(0..states.len().min(3))];
-                let kept = [hearing.unheard(state, now_ms), hearing.unusable(state, now_ms)];
+                let kept = [hearing.silent_nodes(state, now_ms), hearing.unusable(state, now_ms)];
                 assert_eq!(kept, walked(&hearing, state, now_ms), "seed {seed} at {now_ms} ms");
             }
         }
@@ -176,13 +176,13 @@ mod tests {
 
     #[test]
     fn machines_are_not_judged_again_while_none_can_have_fallen_silent() {
-        let (mut world, mut hearing) = (World::new(), Hearing::default());
+        let (mut world, mut hearing) = (World::new(), FailureDetector::default());
         let (node, epoch) = world.register(machine("n1", 1, 1));
-        hearing.hear(node, epoch, 5);
-        assert_eq!(hearing.unheard(&world.state, 5), BTreeSet::new());
+        hearing.record_heartbeat(node, epoch, 5);
+        assert_eq!(hearing.silent_nodes(&world.state, 5), BTreeSet::new());
         // Only a new look could notice this.
         hearing.last.clear();
-        assert_eq!(hearing.unheard(&world.state, 5 + UNHEARD_MS), BTreeSet::new());
-        assert_eq!(hearing.unheard(&world.state, 6 + UNHEARD_MS), BTreeSet::from([node]));
+        assert_eq!(hearing.silent_nodes(&world.state, 5 + HEARTBEAT_TIMEOUT_MS), BTreeSet::new());
+        assert_eq!(hearing.silent_nodes(&world.state, 6 + HEARTBEAT_TIMEOUT_MS), BTreeSet::from([node]));
     }
 }

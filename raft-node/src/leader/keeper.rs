@@ -9,7 +9,7 @@
 //!
 //! Two rules close the gaps that remain even with perfect clocks: a heartbeat is acknowledged only behind a quorum
 //! check that began after its receipt (the caller's duty, see `leader::beats`), and a lease whose end was proposed is
-//! never extended again in this term ([`Keeper::answer`]).
+//! never extended again in this term ([`LeaseTracker::answer`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,26 +18,26 @@ use statemachine::command::DueCause;
 use statemachine::record::{Lease, LeasePhase, PartState, VerdictKind};
 use statemachine::{Command, NodeId, SessionId, State, Token};
 
-use super::hearing::Hearing;
-use super::loans::Rights;
+use super::hearing::FailureDetector;
+use super::loans::GuestRights;
 
 /// Bound on the difference of clock rates, in percent of the TTL.
 pub const DRIFT_PERCENT: u64 = 1;
 /// Time from SIGKILL until no process of a rank is left, on a machine that can't be asked; in ms.
 pub const KILL_MARGIN_MS: u64 = 2_000;
 /// Agents send a heartbeat this often, in ms.
-pub const HEARTBEAT_MS: u64 = 2_000;
+pub const HEARTBEAT_INTERVAL_MS: u64 = 2_000;
 /// A node that is silent for longer gets no new work: three heartbeats.
-pub const UNHEARD_MS: u64 = 3 * HEARTBEAT_MS;
+pub const HEARTBEAT_TIMEOUT_MS: u64 = 3 * HEARTBEAT_INTERVAL_MS;
 /// A proposed end that is not applied yet is proposed again after this long, in ms.
-const REPROPOSE_MS: u64 = 2_000;
+const REPROPOSE_DELAY_MS: u64 = 2_000;
 /// Agents' shims enforce time limits. The leader steps in when a job overruns its limit and kill grace by this much, in
 /// ms.
 const LIMIT_SLACK_MS: u64 = 10_000;
 
 /// The answer to a heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum HeartbeatResponse {
     /// Acknowledged: these leases are extended from the heartbeat's send time.
     Extend(Vec<Token>),
     /// The heartbeat's epoch is not the node's current one: the agent must register again.
@@ -46,10 +46,10 @@ pub enum Answer {
 
 /// The memory of one term. Times are ms of the leader's own monotonic clock unless they are called cluster time.
 #[derive(Clone, Debug)]
-pub struct Keeper {
+pub struct LeaseTracker {
     /// When this replica began to lead.
     leads_since_ms: u64,
-    hearing: Hearing,
+    hearing: FailureDetector,
     sessions: BTreeMap<SessionId, u64>,
     /// Ends proposed and not applied yet, with the time of the last proposal.
     ending: BTreeMap<(Token, NodeId), u64>,
@@ -59,13 +59,13 @@ pub struct Keeper {
     /// Leases whose start or run time was found due, with the time of the last proposal.
     due: BTreeMap<Token, u64>,
     /// Of the guests that may live only while their home is heard.
-    pub rights: Rights,
+    pub rights: GuestRights,
 }
 
-impl Keeper {
+impl LeaseTracker {
     /// At the beginning of a term every agent with leases, and every session, gets a full TTL.
     pub fn new(state: &State, now_ms: u64) -> Self {
-        let mut hearing = Hearing::default();
+        let mut hearing = FailureDetector::default();
         // The newest lease of a machine tells its epoch.
         for (_, lease) in state.leases.iter().rev() {
             for part in &lease.value.parts {
@@ -80,15 +80,15 @@ impl Keeper {
             unnamed: BTreeMap::new(),
             ending_sessions: BTreeMap::new(),
             due: BTreeMap::new(),
-            rights: Rights::default(),
+            rights: GuestRights::default(),
         }
     }
 
     /// Notes a received heartbeat; one of another epoch than the state's is ignored. True when the node was unheard
     /// before, so that the planner may use it again.
-    pub fn hear(&mut self, state: &State, node: NodeId, epoch: u64, received_ms: u64) -> bool {
+    pub fn record_heartbeat(&mut self, state: &State, node: NodeId, epoch: u64, received_ms: u64) -> bool {
         state.nodes.get(&node).is_some_and(|record| record.value.epoch == epoch)
-            && self.hearing.hear(node, epoch, received_ms)
+            && self.hearing.record_heartbeat(node, epoch, received_ms)
     }
 
     /// Notes a session's keep-alive. Keep-alives may be noted out of order: the newest time stays.
@@ -111,19 +111,19 @@ impl Keeper {
 
     /// The answer to a heartbeat. `state` must be applied up to a read index that was taken after the heartbeat's
     /// receipt.
-    pub fn answer(&self, state: &State, node: NodeId, epoch: u64) -> Answer {
+    pub fn answer(&self, state: &State, node: NodeId, epoch: u64) -> HeartbeatResponse {
         let Some(record) = state.nodes.get(&node) else {
-            return Answer::Reregister { superseded: false, reason: format!("node {node} is not known here") };
+            return HeartbeatResponse::Reregister { superseded: false, reason: format!("node {node} is not known here") };
         };
         let current = record.value.epoch;
         if current != epoch && !planted(Bug::EpochIgnored) {
-            return Answer::Reregister {
+            return HeartbeatResponse::Reregister {
                 superseded: current > epoch && record.value.has_registered(),
                 reason: format!("epoch {epoch} of node {} is over, the newest is {current}", record.value.name),
             };
         }
         let tokens = state.allocs.get(&node).map(|alloc| alloc.leases.as_slice()).unwrap_or_default();
-        Answer::Extend(tokens.iter().copied().filter(|token| self.extendable(state, *token, node, epoch)).collect())
+        HeartbeatResponse::Extend(tokens.iter().copied().filter(|token| self.extendable(state, *token, node, epoch)).collect())
     }
 
     /// Whether the end of this node's part was proposed. Such a part must leave the desired set, since any
@@ -135,7 +135,7 @@ impl Keeper {
     /// The same, or it is of a guest without the right to start. With a verdict that one is in the set, to be released.
     pub fn withholds(&self, state: &State, token: Token, node: NodeId) -> bool {
         let undecided = state.leases.get(&token).map(|lease| &lease.value).filter(|lease| lease.verdict.is_none());
-        self.is_ending(token, node) || undecided.is_some_and(|lease| self.rights.bars(state, token, lease))
+        self.is_ending(token, node) || undecided.is_some_and(|lease| self.rights.blocks(state, token, lease))
     }
 
     /// Nodes with a part whose end was proposed and is not applied yet.
@@ -152,7 +152,7 @@ impl Keeper {
         let live = lease.value.parts.iter().any(|part| {
             part.node == node && part.epoch == epoch && !matches!(part.state, PartState::Released | PartState::Stuck)
         });
-        live && !by_silence && !self.rights.bars(state, token, &lease.value) && (!ending || planted(Bug::AckAfterEnd))
+        live && !by_silence && !self.rights.blocks(state, token, &lease.value) && (!ending || planted(Bug::AckAfterEnd))
     }
 
     /// Nodes that get no new work: silent ones, and those that this term has not heard itself. A node that holds a
@@ -162,8 +162,8 @@ impl Keeper {
     }
 
     /// Nodes unheard for three heartbeats. Nodes with leases count as heard when the term began.
-    pub fn unheard(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
-        self.hearing.unheard(state, now_ms)
+    pub fn silent_nodes(&self, state: &State, now_ms: u64) -> BTreeSet<NodeId> {
+        self.hearing.silent_nodes(state, now_ms)
     }
 
     /// Ms since the node was last heard in this term.
@@ -179,7 +179,7 @@ impl Keeper {
         let live = tokens.iter().filter(|token| part_is_live(state, **token, node));
         let ttl_ms = live.filter_map(|token| Some(state.leases.get(token)?.value.ttl_ms)).max();
         let lives_ms = ttl_ms.map_or(0, |ttl_ms| ttl_ms + ttl_ms * DRIFT_PERCENT / 100 + KILL_MARGIN_MS);
-        (heard_ms + lives_ms.max(UNHEARD_MS)).saturating_sub(now_ms)
+        (heard_ms + lives_ms.max(HEARTBEAT_TIMEOUT_MS)).saturating_sub(now_ms)
     }
 
     /// The commands that are due: silences, ended sessions, start timeouts and overrun limits. They count as proposed:
@@ -318,10 +318,10 @@ fn part_is_live(state: &State, token: Token, node: NodeId) -> bool {
     })
 }
 
-/// Notes a proposal at `now_ms`; false while the last one for this key is younger than `REPROPOSE_MS`.
+/// Notes a proposal at `now_ms`; false while the last one for this key is younger than `REPROPOSE_DELAY_MS`.
 fn note<K: Ord>(proposed: &mut BTreeMap<K, u64>, key: K, now_ms: u64) -> bool {
     match proposed.get(&key) {
-        Some(at) if now_ms.saturating_sub(*at) < REPROPOSE_MS => false,
+        Some(at) if now_ms.saturating_sub(*at) < REPROPOSE_DELAY_MS => false,
         _ => {
             proposed.insert(key, now_ms);
             true

@@ -19,7 +19,7 @@ struct Site {
     node: NodeId,
     epoch: u64,
     token: Token,
-    keeper: Keeper,
+    keeper: LeaseTracker,
 }
 
 impl Site {
@@ -32,7 +32,7 @@ impl Site {
         let (node, epoch) = world.register(machine);
         let job = world.submit(one_gpu());
         let token = world.place(job, &[node]).unwrap();
-        let keeper = Keeper::new(&world.state, 0);
+        let keeper = LeaseTracker::new(&world.state, 0);
         Self { world, node, epoch, token, keeper }
     }
 
@@ -41,7 +41,7 @@ impl Site {
     }
 
     fn hear(&mut self, now_ms: u64) -> bool {
-        self.keeper.hear(&self.world.state, self.node, self.epoch, now_ms)
+        self.keeper.record_heartbeat(&self.world.state, self.node, self.epoch, now_ms)
     }
 
     fn due(&mut self, now_ms: u64) -> Vec<Command> {
@@ -50,7 +50,7 @@ impl Site {
 
     fn extended(&self) -> Vec<Token> {
         match self.keeper.answer(&self.world.state, self.node, self.epoch) {
-            Answer::Extend(tokens) => tokens,
+            HeartbeatResponse::Extend(tokens) => tokens,
             other => panic!("{other:?}"),
         }
     }
@@ -80,7 +80,7 @@ fn the_end_counts_from_the_receipt_of_the_newest_heartbeat() {
 fn a_new_leadership_gives_every_agent_and_session_a_full_ttl() {
     let mut site = Site::new();
     site.world.run(Command::OpenSession { owner: "ada".into(), ttl_ms: 5_000 });
-    site.keeper = Keeper::new(&site.world.state, 50_000);
+    site.keeper = LeaseTracker::new(&site.world.state, 50_000);
     assert_eq!(site.due(50_000 + 5_050), vec![]);
     assert_eq!(site.due(50_000 + 5_051), vec![Command::EndSession { session: SessionId(1) }]);
     assert_eq!(site.due(50_000 + PATIENCE_MS).len(), 1, "the session's end again");
@@ -104,11 +104,11 @@ fn a_proposed_end_is_proposed_again_until_it_is_applied() {
     let mut site = Site::new();
     let first = PATIENCE_MS + 1;
     assert_eq!(site.due(first), site.silent());
-    assert_eq!(site.due(first + REPROPOSE_MS - 1), vec![]);
-    assert_eq!(site.due(first + REPROPOSE_MS), site.silent());
+    assert_eq!(site.due(first + REPROPOSE_DELAY_MS - 1), vec![]);
+    assert_eq!(site.due(first + REPROPOSE_DELAY_MS), site.silent());
     let end = site.silent().remove(0);
     site.world.run(end);
-    assert_eq!(site.due(first + 10 * REPROPOSE_MS), vec![]);
+    assert_eq!(site.due(first + 10 * REPROPOSE_DELAY_MS), vec![]);
     assert_eq!(site.keeper.ending_nodes(), BTreeSet::new());
 }
 
@@ -119,17 +119,17 @@ fn the_end_of_one_part_keeps_the_whole_gang_from_being_extended() {
     let (two, epoch) = world.register(machine("n2", 2, 1));
     let gang = world.submit(job(on_nodes(2).gpus(1)));
     world.place(gang, &[one, two]).unwrap();
-    let mut keeper = Keeper::new(&world.state, 0);
-    keeper.hear(&world.state, two, epoch, 10_000);
+    let mut keeper = LeaseTracker::new(&world.state, 0);
+    keeper.record_heartbeat(&world.state, two, epoch, 10_000);
     assert_eq!(keeper.due(&world.state, PATIENCE_MS + 1, 0).len(), 1, "of the first node alone");
-    assert_eq!(keeper.answer(&world.state, two, epoch), Answer::Extend(vec![]));
+    assert_eq!(keeper.answer(&world.state, two, epoch), HeartbeatResponse::Extend(vec![]));
 }
 
 #[test]
 fn an_acknowledgement_names_only_what_lives_on_the_node() {
     let mut site = Site::new();
     let (other, epoch) = site.world.register(machine("n2", 2, 1));
-    assert_eq!(site.keeper.answer(&site.world.state, other, epoch), Answer::Extend(vec![]));
+    assert_eq!(site.keeper.answer(&site.world.state, other, epoch), HeartbeatResponse::Extend(vec![]));
     assert_eq!(site.extended(), vec![site.token]);
     site.start();
     site.world.report(site.node, site.token, ended(0, 1, 0)).unwrap();
@@ -153,11 +153,11 @@ fn a_cancelled_attempt_is_extended_while_it_drains_and_a_lost_one_is_not() {
 fn a_heartbeat_of_another_epoch_is_not_heard_and_is_sent_to_register() {
     let mut site = Site::new();
     for (epoch, superseded) in [(site.epoch - 1, true), (site.epoch + 1, false)] {
-        assert!(!site.keeper.hear(&site.world.state, site.node, epoch, 9_000));
+        assert!(!site.keeper.record_heartbeat(&site.world.state, site.node, epoch, 9_000));
         let answer = site.keeper.answer(&site.world.state, site.node, epoch);
-        assert!(matches!(answer, Answer::Reregister { superseded: is, .. } if is == superseded), "{answer:?}");
+        assert!(matches!(answer, HeartbeatResponse::Reregister { superseded: is, .. } if is == superseded), "{answer:?}");
     }
-    assert!(!site.keeper.hear(&site.world.state, NodeId(77), 1, 9_000));
+    assert!(!site.keeper.record_heartbeat(&site.world.state, NodeId(77), 1, 9_000));
     assert_eq!(site.due(PATIENCE_MS + 1), site.silent());
 }
 
@@ -166,7 +166,7 @@ fn a_lease_of_the_backup_waits_for_its_node_until_the_job_is_released() {
     let mut site = Site::new();
     site.start();
     site.world.run(Command::Restore { generation: 9, within_ms: 0 });
-    site.keeper = Keeper::new(&site.world.state, 0);
+    site.keeper = LeaseTracker::new(&site.world.state, 0);
     assert_eq!([site.due(0), site.due(100 * TTL_MS)], [vec![], vec![]]);
     site.world.run(Command::Release { job: statemachine::JobId(1) });
     site.due(100 * TTL_MS);
@@ -180,11 +180,11 @@ fn after_a_restore_an_agent_is_sent_to_register_until_another_one_has() {
     site.world.run(Command::Restore { generation: 9, within_ms: 0 });
     let answer = |site: &Site| site.keeper.answer(&site.world.state, site.node, site.epoch);
     // No newer agent has registered: the epoch is from before the restore.
-    assert!(matches!(answer(&site), Answer::Reregister { superseded: false, .. }), "{:?}", answer(&site));
+    assert!(matches!(answer(&site), HeartbeatResponse::Reregister { superseded: false, .. }), "{:?}", answer(&site));
     let machine = world::machine("n1", 1, 4);
     let (node, _) = site.world.register(machine);
     assert_eq!(node, site.node);
-    assert!(matches!(answer(&site), Answer::Reregister { superseded: true, .. }), "{:?}", answer(&site));
+    assert!(matches!(answer(&site), HeartbeatResponse::Reregister { superseded: true, .. }), "{:?}", answer(&site));
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn a_lease_that_does_not_start_in_time_is_due_by_the_clusters_clock() {
     assert_eq!(due(&mut site, at + 1), vec![timeout]);
     assert_eq!(due(&mut site, at + 2), vec![], "it is on its way");
     site.start();
-    assert_eq!(site.keeper.due(&site.world.state, REPROPOSE_MS + 1, at + 9_999), vec![]);
+    assert_eq!(site.keeper.due(&site.world.state, REPROPOSE_DELAY_MS + 1, at + 9_999), vec![]);
 }
 
 #[test]
@@ -262,10 +262,10 @@ fn a_time_limit_is_the_leaders_business_only_when_the_shim_is_late() {
     let token = world.place(id, &[node]).unwrap();
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
     let started = world.state.leases.get(&token).unwrap().value.started_ms.unwrap();
-    let mut keeper = Keeper::new(&world.state, 0);
+    let mut keeper = LeaseTracker::new(&world.state, 0);
     let at = started + 30_000 + grace_ms + LIMIT_SLACK_MS;
     assert_eq!(keeper.due(&world.state, 1, at), vec![]);
-    let silent = Keeper::new(&world.state, 0).due(&world.state, UNHEARD_MS + 1, at + 1);
+    let silent = LeaseTracker::new(&world.state, 0).due(&world.state, HEARTBEAT_TIMEOUT_MS + 1, at + 1);
     assert_eq!(silent, vec![], "the machine may have died before the limit");
     assert_eq!(keeper.due(&world.state, 1, at + 1), vec![Command::LeaseDue { token, cause: DueCause::TimeLimit }]);
 }
@@ -276,7 +276,7 @@ fn a_session_whose_end_was_proposed_is_not_kept_alive_and_a_late_note_takes_noth
     world.run(Command::OpenSession { owner: "ada".into(), ttl_ms: 5_000 });
     let id = SessionId(1);
     let ttl_ms = world.state.sessions.get(&id).map(|session: &Session| session.ttl_ms).unwrap();
-    let mut keeper = Keeper::new(&world.state, 0);
+    let mut keeper = LeaseTracker::new(&world.state, 0);
     keeper.hear_session(id, 4_000);
     keeper.hear_session(id, 3_000);
     let last = 4_000 + ttl_ms + ttl_ms / 100;
@@ -290,16 +290,16 @@ fn a_session_whose_end_was_proposed_is_not_kept_alive_and_a_late_note_takes_noth
 fn a_node_is_planned_on_only_while_it_is_heard() {
     let mut site = Site::new();
     let (idle, epoch) = site.world.register(machine("n2", 2, 1));
-    let unheard = |site: &Site, now_ms| site.keeper.unheard(&site.world.state, now_ms);
-    assert_eq!(unheard(&site, UNHEARD_MS), BTreeSet::from([idle]), "never heard in this term");
-    assert_eq!(unheard(&site, UNHEARD_MS + 1), BTreeSet::from([site.node, idle]));
+    let unheard = |site: &Site, now_ms| site.keeper.silent_nodes(&site.world.state, now_ms);
+    assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS), BTreeSet::from([idle]), "never heard in this term");
+    assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS + 1), BTreeSet::from([site.node, idle]));
     let unusable = site.keeper.unusable(&site.world.state, 1);
     assert_eq!(
         unusable,
         BTreeSet::from([site.node, idle]),
         "it holds a lease, and may have died under the leader before"
     );
-    assert!(site.keeper.hear(&site.world.state, idle, epoch, UNHEARD_MS + 1));
-    assert!(!site.keeper.hear(&site.world.state, idle, epoch, UNHEARD_MS + 2));
-    assert_eq!(unheard(&site, UNHEARD_MS + 2), BTreeSet::from([site.node]));
+    assert!(site.keeper.record_heartbeat(&site.world.state, idle, epoch, HEARTBEAT_TIMEOUT_MS + 1));
+    assert!(!site.keeper.record_heartbeat(&site.world.state, idle, epoch, HEARTBEAT_TIMEOUT_MS + 2));
+    assert_eq!(unheard(&site, HEARTBEAT_TIMEOUT_MS + 2), BTreeSet::from([site.node]));
 }

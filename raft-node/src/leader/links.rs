@@ -12,30 +12,30 @@ use tokio::sync::{Notify, mpsc};
 
 use super::LeaderContext;
 use super::affected_nodes::{Affected, AffectedNodes};
-use super::offered::Offered;
-use super::pace::{self, Pace};
+use super::offered::DesiredDelta;
+use super::pace::{self, RateLimiter};
 
 /// While changes go on, those within this time make one message.
-const COALESCE: Duration = Duration::from_millis(2);
+const COALESCE_INTERVAL: Duration = Duration::from_millis(2);
 /// Acknowledgements that may wait for a slow agent. More are dropped: the next heartbeat brings another.
-const ACKS: usize = 16;
+const MAX_PENDING_ACKS: usize = 16;
 
 /// The leader's end of one agent's stream.
 #[derive(Clone)]
-pub struct Link {
+pub struct AgentStream {
     acks: mpsc::Sender<v1::leader_message::What>,
     desired: Arc<Shared>,
 }
 
 #[derive(Default)]
 struct Shared {
-    offered: Mutex<Offered>,
+    offered: Mutex<DesiredDelta>,
     takes_changes: AtomicBool,
     has_news: Notify,
 }
 
 impl Shared {
-    fn offered(&self) -> MutexGuard<'_, Offered> {
+    fn offered(&self) -> MutexGuard<'_, DesiredDelta> {
         self.offered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -45,14 +45,14 @@ impl Shared {
 }
 
 /// The end of a link from which the agent's stream reads.
-pub struct LinkEnd {
+pub struct AgentStreamReceiver {
     acks: mpsc::Receiver<v1::leader_message::What>,
     /// An acknowledgement that waits for the set before it.
     held: Option<v1::leader_message::What>,
     desired: Arc<Shared>,
 }
 
-impl LinkEnd {
+impl AgentStreamReceiver {
     /// The next message for the agent; `None` once the link is gone. Desired sets come first: an acknowledgement lets
     /// an agent start the parts in its newest set, so it must never overtake the set before it.
     pub async fn next(&mut self) -> Option<v1::leader_message::What> {
@@ -71,10 +71,10 @@ impl LinkEnd {
     }
 }
 
-impl Link {
-    pub fn new() -> (Self, LinkEnd) {
-        let ((acks, ack_end), desired) = (mpsc::channel(ACKS), Arc::<Shared>::default());
-        (Self { acks, desired: desired.clone() }, LinkEnd { acks: ack_end, held: None, desired })
+impl AgentStream {
+    pub fn new() -> (Self, AgentStreamReceiver) {
+        let ((acks, ack_end), desired) = (mpsc::channel(MAX_PENDING_ACKS), Arc::<Shared>::default());
+        (Self { acks, desired: desired.clone() }, AgentStreamReceiver { acks: ack_end, held: None, desired })
     }
 
     pub fn send(&self, message: v1::leader_message::What) {
@@ -87,7 +87,7 @@ impl Link {
         self.desired.takes_changes.store(allowed, Ordering::Relaxed);
     }
 
-    fn offer(&self, change: impl FnOnce(&mut Offered)) {
+    fn offer(&self, change: impl FnOnce(&mut DesiredDelta)) {
         let mut offered = self.desired.offered();
         change(&mut offered);
         if offered.has_news() {
@@ -98,37 +98,37 @@ impl Link {
 
 /// Links by node: the newest stream of a node replaces an older one.
 #[derive(Default)]
-pub struct Links(Mutex<BTreeMap<NodeId, Link>>);
+pub struct AgentStreams(Mutex<BTreeMap<NodeId, AgentStream>>);
 
-impl Links {
-    pub fn connect(&self, node: NodeId, link: Link) {
+impl AgentStreams {
+    pub fn connect(&self, node: NodeId, link: AgentStream) {
         self.map().insert(node, link);
     }
 
     /// Whether this link gets the node's desired sets.
-    pub fn are(&self, node: NodeId, link: &Link) -> bool {
+    pub fn is_current(&self, node: NodeId, link: &AgentStream) -> bool {
         self.map().get(&node).is_some_and(|current| Arc::ptr_eq(&current.desired, &link.desired))
     }
 
     /// Whether the node's agent has a stream open.
-    pub fn has(&self, node: NodeId) -> bool {
+    pub fn is_connected(&self, node: NodeId) -> bool {
         self.map().contains_key(&node)
     }
 
     /// The node's agent gets nothing more.
-    pub fn cut(&self, node: NodeId) {
+    pub fn close(&self, node: NodeId) {
         self.map().remove(&node);
     }
 
     /// Forgets the node's link, unless a newer stream has replaced it.
-    pub fn disconnect(&self, node: NodeId, link: &Link) {
+    pub fn disconnect(&self, node: NodeId, link: &AgentStream) {
         let mut map = self.map();
         if map.get(&node).is_some_and(|current| Arc::ptr_eq(&current.desired, &link.desired)) {
             map.remove(&node);
         }
     }
 
-    fn map(&self) -> MutexGuard<'_, BTreeMap<NodeId, Link>> {
+    fn map(&self) -> MutexGuard<'_, BTreeMap<NodeId, AgentStream>> {
         self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 }
@@ -142,7 +142,7 @@ impl LeaderContext {
     /// The state is read under the lock, so that an older set never replaces a newer one.
     fn offer_changes(&self, affected: &BTreeMap<NodeId, Affected>) {
         let map = self.links.map();
-        let keeper = self.keeper();
+        let keeper = self.lease_tracker();
         let state = self.replica.state();
         for (node, affected) in affected {
             if let Some(link) = map.get(node) {
@@ -158,11 +158,11 @@ impl LeaderContext {
 pub(super) async fn run(context: Arc<LeaderContext>) {
     let mut applied = context.replica.applied();
     let mut touched = AffectedNodes::new(&context.replica.state());
-    let (mut pace, clock) = (Pace::of(COALESCE), tokio::time::Instant::now());
+    let (mut pace, clock) = (RateLimiter::new(COALESCE_INTERVAL), tokio::time::Instant::now());
     while applied.changed().await.is_ok() {
         pace::sleep(pace.pause(clock.elapsed())).await;
         applied.mark_unchanged();
-        match context.replica.look(|state| touched.follow(state)) {
+        match context.replica.with_state(|state| touched.follow(state)) {
             Some(nodes) if nodes.is_empty() => {}
             Some(nodes) => context.offer_changes(&nodes),
             None => {
@@ -182,7 +182,7 @@ mod tests {
         use v1::leader_message::What;
         // Many rounds, since a fair choice between the channels would pass half of them.
         for round in 1..=64 {
-            let (link, mut end) = Link::new();
+            let (link, mut end) = AgentStream::new();
             link.offer(|offered| offered.replace(v1::Desired { epoch: round, ..Default::default() }));
             link.send(What::Ack(v1::HeartbeatAck { heartbeat: round, ..Default::default() }));
             assert!(matches!(end.next().await, Some(What::Desired(set)) if set.epoch == round), "round {round}");
@@ -194,15 +194,15 @@ mod tests {
 
     #[test]
     fn a_late_old_stream_does_not_take_the_new_ones_place() {
-        let (links, node) = (Links::default(), NodeId(1));
-        let (old, _old_end) = Link::new();
-        let (new, _new_end) = Link::new();
+        let (links, node) = (AgentStreams::default(), NodeId(1));
+        let (old, _old_end) = AgentStream::new();
+        let (new, _new_end) = AgentStream::new();
         links.connect(node, old.clone());
         links.connect(node, new.clone());
         links.disconnect(node, &old);
-        assert!(links.are(node, &new) && !links.are(node, &old));
-        assert!(links.has(node));
+        assert!(links.is_current(node, &new) && !links.is_current(node, &old));
+        assert!(links.is_connected(node));
         links.disconnect(node, &new);
-        assert!(!links.are(node, &new) && !links.has(node));
+        assert!(!links.is_current(node, &new) && !links.is_connected(node));
     }
 }

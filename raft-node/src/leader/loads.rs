@@ -9,15 +9,15 @@ use statemachine::record::{Lease, PartState};
 use statemachine::{NodeId, State};
 
 /// A GPU that a job holds counts as idle after this time, unless a report names another one.
-pub const IDLE_MS: u64 = 600_000;
+pub const IDLE_THRESHOLD_MS: u64 = 600_000;
 
 type ByNode = BTreeMap<NodeId, Arc<[GpuLoad]>>;
 
 #[derive(Default)]
-pub struct Loads(Mutex<ByNode>);
+pub struct GpuLoads(Mutex<ByNode>);
 
-impl Loads {
-    pub fn note(&self, node: NodeId, loads: &[GpuLoad]) {
+impl GpuLoads {
+    pub fn record(&self, node: NodeId, loads: &[GpuLoad]) {
         let loads = &loads[..loads.len().min(MAX_GPUS)];
         let mut map = self.map();
         if loads.is_empty() {
@@ -28,10 +28,10 @@ impl Loads {
     }
 
     /// What the machines that are heard have told last.
-    pub fn heard(&self, unheard: &BTreeSet<NodeId>) -> Heard {
+    pub fn snapshot(&self, unheard: &BTreeSet<NodeId>) -> LoadSnapshot {
         let mut map = self.map().clone();
         map.retain(|node, _| !unheard.contains(node));
-        Heard(map)
+        LoadSnapshot(map)
     }
 
     fn map(&self) -> MutexGuard<'_, ByNode> {
@@ -39,7 +39,7 @@ impl Loads {
     }
 }
 
-pub struct Heard(ByNode);
+pub struct LoadSnapshot(ByNode);
 
 /// The GPUs of an attempt, by what they do.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -53,8 +53,8 @@ pub struct Idleness {
     pub nodes: Vec<NodeId>,
 }
 
-impl Heard {
-    pub fn of(&self, node: NodeId, slot: usize) -> Option<&GpuLoad> {
+impl LoadSnapshot {
+    pub fn get(&self, node: NodeId, slot: usize) -> Option<&GpuLoad> {
         let loads = self.0.get(&node)?;
         let is_its = |load: &&GpuLoad| load.slot as usize == slot;
         loads.get(slot).filter(is_its).or_else(|| loads.iter().find(is_its))
@@ -67,7 +67,7 @@ impl Heard {
         let parts = lease.parts.iter().filter(|part| part.state != PartState::Released);
         for (node, slot) in parts.flat_map(|part| part.gpu_order.iter().map(|slot| (part.node, *slot))) {
             found.held += 1;
-            let load = self.of(node, slot.into()).filter(|load| load.busy_pct.is_some());
+            let load = self.get(node, slot.into()).filter(|load| load.busy_pct.is_some());
             found.unmeasured += u32::from(load.is_none());
             let idle_ms = load.and_then(|load| Some(load.idle_ms?.min(ran_ms?)));
             let Some(idle_ms) = idle_ms.filter(|ms| *ms >= for_ms) else { continue };
@@ -97,11 +97,11 @@ mod tests {
         world.report(node, token, PartReport::Started { port: 1 }).expect("a live part");
         world.wait(60_000);
         let load = |slot, busy_pct, idle_ms| GpuLoad { slot, busy_pct, idle_ms, ..GpuLoad::default() };
-        let loads = Loads::default();
-        loads.note(node, &[load(0, Some(0), Some(IDLE_MS)), load(1, Some(90), None), load(2, None, None)]);
+        let loads = GpuLoads::default();
+        loads.record(node, &[load(0, Some(0), Some(IDLE_THRESHOLD_MS)), load(1, Some(90), None), load(2, None, None)]);
         let lease = &world.state.leases.get(&token).expect("open").value;
         let told = |unheard: &[NodeId], for_ms| {
-            loads.heard(&unheard.iter().copied().collect()).idleness(&world.state, lease, for_ms)
+            loads.snapshot(&unheard.iter().copied().collect()).idleness(&world.state, lease, for_ms)
         };
         assert_eq!(told(&[], 60_000), Idleness { held: 3, unmeasured: 1, idle: 1, idle_ms: 60_000, nodes: vec![node] });
         assert_eq!(told(&[], 60_001).idle, 0, "what the GPU did before the job is not the job's fault");

@@ -1,9 +1,10 @@
 //! The two leaders' memory of loans with a time bound (`--return-after`). Pure: the caller passes the time and does the I/O.
 //!
-//! This is the lease inequality of `keeper` once more. Each statement of the partner carries a [`Question`], and home's next
-//! ledger answers it. The partner counts from the moment at which it *asked*: it lets a machine start or extend a guest's lease
-//! only while that lease ends within the bound. Home counts from the *receipt* of the question, answers only behind a quorum
-//! check that began after it, and not at all once it has proposed to take a loan back. A new leader of the partner asks first.
+//! This is the lease inequality of `keeper` once more. Each statement of the partner carries a [`LoanChallenge`], and
+//! home's next ledger answers it. The partner counts from the moment at which it *asked*: it lets a machine start or
+//! extend a guest's lease only while that lease ends within the bound. Home counts from the *receipt* of the question,
+//! answers only behind a quorum check that began after it, and not at all once it has proposed to take a loan back. A
+//! new leader of the partner asks first.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +17,13 @@ use statemachine::{JobId, NodeId, State, TaskKey, Token};
 use super::keeper::{DRIFT_PERCENT, KILL_MARGIN_MS};
 
 /// A guest that has not started waits so long for home's first answer in a term, in ms.
-const FIRST_ANSWER_MS: u64 = 10_000;
+const FIRST_RESPONSE_TIMEOUT_MS: u64 = 10_000;
 /// Loans or guests in one command.
-const AT_ONCE: usize = 1_024;
+const MAX_PER_COMMAND: usize = 1_024;
 
 /// Whether the loans are still open, as one leader of a partner asks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Question {
+pub struct LoanChallenge {
     /// The life of its cluster, and its term.
     pub leader: (Token, u64),
     /// By the clock of that term.
@@ -38,7 +39,7 @@ pub fn answers_behind_quorum_check() -> bool {
 #[derive(Clone, Debug, Default)]
 pub struct Lender {
     /// Each partner's newest question, and when it came.
-    heard: BTreeMap<[u8; 16], (Question, u64)>,
+    heard: BTreeMap<[u8; 16], (LoanChallenge, u64)>,
     /// When this term first saw each loan with a bound.
     known: BTreeMap<Token, u64>,
     /// Loans whose end was proposed.
@@ -46,12 +47,12 @@ pub struct Lender {
 }
 
 impl Lender {
-    pub fn hear(&mut self, partner: [u8; 16], question: Question, now_ms: u64) {
+    pub fn record_challenge(&mut self, partner: [u8; 16], question: LoanChallenge, now_ms: u64) {
         self.heard.insert(partner, (question, now_ms));
     }
 
     /// To be taken before the quorum check.
-    pub fn question(&self, partner: [u8; 16]) -> Option<Question> {
+    pub fn question(&self, partner: [u8; 16]) -> Option<LoanChallenge> {
         self.heard.get(&partner).map(|(question, _)| *question)
     }
 
@@ -78,7 +79,7 @@ impl Lender {
                     loans.push(loan.id);
                 }
             }
-            loans.truncate(AT_ONCE);
+            loans.truncate(MAX_PER_COMMAND);
             commands.extend((!loans.is_empty()).then(|| Federate::TakeBack { name: name.clone(), loans }));
         }
         commands
@@ -87,7 +88,7 @@ impl Lender {
 
 /// The partner's side, for one term: which guests with a bound may live.
 #[derive(Clone, Debug, Default)]
-pub struct Rights {
+pub struct GuestRights {
     /// When the newest question was asked that home has answered for each guest.
     asked: BTreeMap<JobId, u64>,
     /// When this term first saw each guest.
@@ -96,7 +97,7 @@ pub struct Rights {
     cleared: BTreeMap<Token, Vec<NodeId>>,
 }
 
-impl Rights {
+impl GuestRights {
     /// Home has answered a question of this term with this ledger.
     pub fn grant(&mut self, state: &State, home: [u8; 16], ledger: &Ledger, asked_ms: u64, now_ms: u64) {
         let since_ms = if planted(Bug::RightByAnswer) { now_ms } else { asked_ms.min(now_ms) };
@@ -130,7 +131,7 @@ impl Rights {
     }
 
     /// Whether the lease must neither start nor be extended.
-    pub fn bars(&self, state: &State, token: Token, lease: &Lease) -> bool {
+    pub fn blocks(&self, state: &State, token: Token, lease: &Lease) -> bool {
         state.index.bound.contains(&lease.task.job) && !self.cleared.contains_key(&token)
     }
 
@@ -146,11 +147,11 @@ impl Rights {
             let origin = state.jobs.get(&id).and_then(|job| job.value.origin());
             let guest = origin.and_then(|origin| state.guest(origin.home, origin.loan));
             let is_kept = guest.is_some_and(|(_, guest)| guest.wish < Wish::Requeue);
-            if is_kept && now_ms > known_ms + patience_ms.max(FIRST_ANSWER_MS) && !self.holds(state, id, now_ms) {
+            if is_kept && now_ms > known_ms + patience_ms.max(FIRST_RESPONSE_TIMEOUT_MS) && !self.holds(state, id, now_ms) {
                 lapsed.push(id);
             }
         }
-        lapsed.truncate(AT_ONCE);
+        lapsed.truncate(MAX_PER_COMMAND);
         (!lapsed.is_empty()).then_some(Federate::Lapse(lapsed))
     }
 }

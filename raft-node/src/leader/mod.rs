@@ -41,23 +41,23 @@ use statemachine::{NodeId, State};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-pub use beats::Beat;
-pub use links::{Link, LinkEnd};
+pub use beats::ReceivedHeartbeat;
+pub use links::{AgentStream, AgentStreamReceiver};
 
 use crate::clocks::wall_ms;
 use crate::leadership::Leadership;
 use crate::read::ReadError;
 use crate::replica::Replica;
 use certificates::Certificates;
-use elsewhere::Nowhere;
-use keeper::Keeper;
-use links::Links;
-use loads::Loads;
+use elsewhere::NegativeCache;
+use keeper::LeaseTracker;
+use links::AgentStreams;
+use loads::GpuLoads;
 use loans::Lender;
-use remarks::Remarks;
-use rivals::Rivals;
-use times::Times;
-use troubles::Troubles;
+use remarks::NodeWarnings;
+use rivals::DuplicateAgents;
+use times::DurationHistogram;
+use troubles::HealthReports;
 
 /// The clock by which a term measures silence, in ms since the term began. It is the monotonic one, since a wall clock
 /// can be set.
@@ -69,17 +69,17 @@ pub fn of_silence(monotonic: impl FnOnce() -> u64, wall: impl FnOnce() -> u64) -
 pub struct LeaderContext {
     pub leadership: Leadership,
     pub replica: Replica,
-    pub keeper: Mutex<Keeper>,
-    pub links: Links,
-    pub rivals: Rivals,
-    pub remarks: Remarks,
-    pub troubles: Troubles,
-    pub loads: Loads,
+    pub keeper: Mutex<LeaseTracker>,
+    pub links: AgentStreams,
+    pub rivals: DuplicateAgents,
+    pub remarks: NodeWarnings,
+    pub troubles: HealthReports,
+    pub loads: GpuLoads,
     pub certificates: Certificates,
     /// Locked while guests are planned and taken.
     pub admitting: tokio::sync::Mutex<Cache>,
     lender: Mutex<Lender>,
-    nowhere: Nowhere,
+    nowhere: NegativeCache,
     beats: beats::PendingHeartbeats,
     /// Notified when the planner may use a node again that was unheard.
     heard: Notify,
@@ -92,20 +92,20 @@ pub struct LeaderContext {
 
 impl LeaderContext {
     fn new(leadership: Leadership, replica: Replica) -> Self {
-        let keeper = Keeper::new(&replica.state(), 0);
+        let keeper = LeaseTracker::new(&replica.state(), 0);
         Self {
             leadership,
             replica,
             keeper: Mutex::new(keeper),
-            links: Links::default(),
-            rivals: Rivals::default(),
-            remarks: Remarks::default(),
-            troubles: Troubles::default(),
-            loads: Loads::default(),
+            links: AgentStreams::default(),
+            rivals: DuplicateAgents::default(),
+            remarks: NodeWarnings::default(),
+            troubles: HealthReports::default(),
+            loads: GpuLoads::default(),
             certificates: Certificates::default(),
             admitting: Default::default(),
             lender: Mutex::default(),
-            nowhere: Nowhere::default(),
+            nowhere: NegativeCache::default(),
             beats: beats::PendingHeartbeats::default(),
             heard: Notify::new(),
             planned: Mutex::default(),
@@ -121,7 +121,7 @@ impl LeaderContext {
         of_silence(monotonic, || u64::try_from(wall_ms() - self.opened_wall_ms).unwrap_or(0))
     }
 
-    pub fn keeper(&self) -> MutexGuard<'_, Keeper> {
+    pub fn lease_tracker(&self) -> MutexGuard<'_, LeaseTracker> {
         self.keeper.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
@@ -130,7 +130,7 @@ impl LeaderContext {
     }
 
     /// What the planner's next cycle knows of the last one; `None` before the first one.
-    pub fn planned(&self) -> Option<Arc<Memory>> {
+    pub fn planner_memory(&self) -> Option<Arc<Memory>> {
         self.planned.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clone()
     }
 
@@ -140,16 +140,16 @@ impl LeaderContext {
 
     /// Nodes that the planner must not use at present.
     pub fn unusable(&self, state: &State) -> BTreeSet<NodeId> {
-        self.keeper().unusable(state, self.now_ms())
+        self.lease_tracker().unusable(state, self.now_ms())
     }
 
     /// Nodes unheard for three heartbeats.
-    pub fn unheard(&self, state: &State) -> BTreeSet<NodeId> {
-        self.keeper().unheard(state, self.now_ms())
+    pub fn silent_nodes(&self, state: &State) -> BTreeSet<NodeId> {
+        self.lease_tracker().silent_nodes(state, self.now_ms())
     }
 
     /// Resolves when the term is over.
-    pub async fn over(&self) {
+    pub async fn term_ended(&self) {
         let mut closed = self.closed.subscribe();
         // An error means that the context is gone, and the term with it.
         let _ = closed.wait_for(|closed| *closed).await;
@@ -164,9 +164,9 @@ impl LeaderContext {
     }
 
     /// Takes in a heartbeat; the next quorum check answers it.
-    pub fn receive(&self, beat: Beat) {
-        let mut keeper = self.keeper();
-        if self.replica.look(|state| keeper.hear(state, beat.node, beat.epoch, self.now_ms())) {
+    pub fn receive(&self, beat: ReceivedHeartbeat) {
+        let mut keeper = self.lease_tracker();
+        if self.replica.with_state(|state| keeper.record_heartbeat(state, beat.node, beat.epoch, self.now_ms())) {
             self.heard.notify_one();
         }
         drop(keeper);
@@ -176,16 +176,16 @@ impl LeaderContext {
 
 /// The context of the current term, if this replica leads.
 #[derive(Clone, Default)]
-pub struct Board {
+pub struct LeaderHandle {
     context: Arc<RwLock<Option<Arc<LeaderContext>>>>,
     /// How long the planner's cycles took, in all terms.
-    pub plans: Arc<Times>,
+    pub plans: Arc<DurationHistogram>,
     /// `None`: this replica has no mail program.
     pub mailer: Option<mail::Mailer>,
     fencing: Option<fencing::Fencing>,
 }
 
-impl Board {
+impl LeaderHandle {
     pub fn new(mailer: Option<mail::Mailer>, fencing: Option<fencing::Fencing>) -> Self {
         Self { mailer, fencing, ..Self::default() }
     }
@@ -201,15 +201,15 @@ impl Board {
 
 /// How often a replica that does not lead brings the planner's cache up to date, so that its first plan as leader is
 /// fast.
-const FOLLOW: Duration = Duration::from_secs(10);
+const CACHE_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The planner's cache, kept between terms.
-type Kept = Arc<Mutex<Cache>>;
+type PlannerCache = Arc<Mutex<Cache>>;
 
 /// Makes a context for each term and closes it when the term ends; returns when the replica stops.
-pub async fn run(replica: Replica, board: Board) {
+pub async fn run(replica: Replica, board: LeaderHandle) {
     let mut changes = replica.leadership();
-    let kept = Kept::default();
+    let kept = PlannerCache::default();
     loop {
         let leadership = changes.borrow_and_update().clone();
         if let Some(leadership) = leadership {
@@ -218,13 +218,13 @@ pub async fn run(replica: Replica, board: Board) {
         }
         tokio::select! {
             changed = changes.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(FOLLOW) => follow(&replica, &kept),
+            () = tokio::time::sleep(CACHE_REFRESH_INTERVAL) => follow(&replica, &kept),
         }
     }
 }
 
 /// Updates the planner's cache on a blocking thread. Only a planner that begins meanwhile waits for it.
-fn follow(replica: &Replica, kept: &Kept) {
+fn follow(replica: &Replica, kept: &PlannerCache) {
     let (state, kept) = (replica.state(), kept.clone());
     tokio::task::spawn_blocking(move || {
         // After a panic the cache may be half written: it is not used.
@@ -238,15 +238,15 @@ fn follow(replica: &Replica, kept: &Kept) {
 async fn serve(
     leadership: Leadership,
     replica: &Replica,
-    board: &Board,
+    board: &LeaderHandle,
     changes: &mut watch::Receiver<Option<Leadership>>,
-    kept: &Kept,
+    kept: &PlannerCache,
 ) {
     tracing::info!(term = leadership.term, "began to lead");
     let context = Arc::new(LeaderContext::new(leadership, replica.clone()));
     let mut loops = JoinSet::new();
     if let Some(mailer) = &board.mailer {
-        loops.spawn(mail::run(context.clone(), mailer.clone(), replica.look(|state| state.meta.rev)));
+        loops.spawn(mail::run(context.clone(), mailer.clone(), replica.with_state(|state| state.meta.rev)));
     }
     if let Some(fencing) = board.fencing.clone() {
         loops.spawn(fencing::run(context.clone(), fencing));

@@ -11,7 +11,7 @@ use super::affected_nodes::Affected;
 use super::desired::{desired, desired_lease, has_begun};
 
 #[derive(Clone, Debug, Default)]
-pub struct Offered {
+pub struct DesiredDelta {
     /// The set without its leases; `None` before the first one.
     head: Option<v1::Desired>,
     leases: BTreeMap<u64, v1::DesiredLease>,
@@ -22,7 +22,7 @@ pub struct Offered {
     unsent: BTreeSet<u64>,
 }
 
-impl Offered {
+impl DesiredDelta {
     /// Follows the state. `ending` is as for [`desired`].
     pub fn follow(&mut self, state: &State, id: NodeId, affected: &Affected, ending: impl Fn(Token) -> bool) {
         let Some(node) = state.nodes.get(&id).map(|node| &node.value) else { return };
@@ -105,7 +105,7 @@ mod tests {
 
     #[test]
     fn one_lease_among_many_is_sent_alone() {
-        let (mut offered, mut limits) = (Offered::default(), (0..500).map(|token| (token, 0)).collect());
+        let (mut offered, mut limits) = (DesiredDelta::default(), (0..500).map(|token| (token, 0)).collect());
         offered.replace(set(1, 1, &limits));
         assert!(matches!(offered.take(true), Some(What::Desired(set)) if set.leases.len() == 500));
         offered.replace(set(1, 2, &limits));
@@ -122,7 +122,7 @@ mod tests {
             steps in prop::collection::vec((1..3u64, prop::collection::btree_map(0..6u64, 0..2u64, 0..6), any::<bool>()), 1..20),
             as_changes: bool,
         ) {
-            let (mut offered, mut mirror, mut has) = (Offered::default(), Mirror::default(), None);
+            let (mut offered, mut mirror, mut has) = (DesiredDelta::default(), Mirror::default(), None);
             for (index, (epoch, limits, reads)) in (1..).zip(steps) {
                 let set = set(epoch, index, &limits);
                 offered.replace(set.clone());

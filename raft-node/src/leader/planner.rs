@@ -14,52 +14,52 @@ use statemachine::{Cmd, Command};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::cycles::{Cost, Cycles, FRONT, IDLE};
+use super::cycles::{Cost, Cycles, MAX_FRONT_JOBS, IDLE_INTERVAL};
 use super::duties::ACTOR;
 use super::pace;
-use super::replan::Settled;
-use super::times::Times;
-use super::{Kept, LeaderContext};
+use super::replan::SettledPlan;
+use super::times::DurationHistogram;
+use super::{PlannerCache, LeaderContext};
 use crate::proposer::Preview;
 use crate::replica::Applied;
 
 /// Entries wait for their plans only after a quick cycle, and with at most so many jobs in the queue.
-const FEW_JOBS: usize = 64;
+const MAX_PREVIEW_JOBS: usize = 64;
 
-pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Times>) {
+pub(super) async fn run(context: Arc<LeaderContext>, kept: PlannerCache, times: Arc<DurationHistogram>) {
     let mut applied = context.replica.applied();
     let take = move || kept.lock().map(|mut cache| std::mem::take(&mut *cache)).unwrap_or_default();
     let mut cache = tokio::task::spawn_blocking(take).await.unwrap_or_default();
-    let (mut cycles, clock) = (Cycles::new(FRONT), Instant::now());
-    let mut settled: Option<Settled> = None;
+    let (mut cycles, clock) = (Cycles::new(MAX_FRONT_JOBS), Instant::now());
+    let mut settled: Option<SettledPlan> = None;
     // The first cycle goes on with what the last leader had planned.
     let mut is_new = true;
     // Nothing more can start before a change.
     let mut waits = false;
     loop {
-        let takes_preview = cycles.is_quick() && context.replica.look(|state| state.index.queue.len() <= FEW_JOBS);
+        let takes_preview = cycles.is_quick() && context.replica.with_state(|state| state.index.queue.len() <= MAX_PREVIEW_JOBS);
         let idle = cycles.idle(clock.elapsed());
-        let woken = if waits { wait(&context, &mut applied, takes_preview, idle).await } else { Woken::Change };
+        let woken = if waits { wait(&context, &mut applied, takes_preview, idle).await } else { WakeReason::Change };
         waits = true;
         let (state, preview) = match woken {
-            Woken::End => return,
-            Woken::Preview(preview) => match preview.applied_to(context.replica.state()) {
+            WakeReason::End => return,
+            WakeReason::Preview(preview) => match preview.applied_to(context.replica.state()) {
                 Some(state) if !state.index.queue.is_empty() => (state, Some(preview)),
                 _ => continue,
             },
-            Woken::Change => {
+            WakeReason::Change => {
                 pace::sleep(cycles.pause(clock.elapsed())).await;
                 cycles.wake(clock.elapsed());
                 // Marked before the look, so that a later change wakes the loop again.
                 applied.mark_unchanged();
                 match look(&context, &mut settled) {
-                    Look::Empty => {
+                    NextAction::Empty => {
                         cycles.queue_is_empty();
                         context.set_planned(cycles.memory());
                         continue;
                     }
-                    Look::Settled => continue,
-                    Look::Plan => (context.replica.state_now(Some(&context.leadership)), None),
+                    NextAction::Settled => continue,
+                    NextAction::Plan => (context.replica.state_now(Some(&context.leadership)), None),
                 }
             }
         };
@@ -73,7 +73,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
             }
             let plan = plan(&state, &mut cache, &within, &unheard);
             let memory = plan.memory(&state);
-            let settled = Settled::after(&plan, &within, &state, unheard);
+            let settled = SettledPlan::after(&plan, &within, &state, unheard);
             (plan, cache, settled, memory)
         })
         .await;
@@ -82,14 +82,14 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
             tracing::error!("the planner panicked; it begins anew with an empty cache");
             (cache, waits) = (Cache::default(), false);
             cycles.failed();
-            tokio::time::sleep(IDLE).await;
+            tokio::time::sleep(IDLE_INTERVAL).await;
             continue;
         };
-        times.note(took);
+        times.observe(took);
         cache = kept;
         // The real entry may have other revisions than its preview.
         settled = nothing_more.filter(|_| preview.is_none());
-        cycles.planned(&plan, memory, Cost::of(&plan, took), clock.elapsed());
+        cycles.planned(&plan, memory, Cost::from_plan(&plan, took), clock.elapsed());
         context.set_planned(cycles.memory());
         // Placements go first: preemptions were planned on top of them.
         let accepted = propose(&context, plan.commands()).await + preempt(&context, plan.preempts).await;
@@ -98,7 +98,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, kept: Kept, times: Arc<Time
 }
 
 /// What the loop should do next.
-enum Look {
+enum NextAction {
     /// No job waits.
     Empty,
     /// Jobs wait, but none of them could start.
@@ -108,20 +108,20 @@ enum Look {
 
 /// Reads the state in place: under a stream of submissions this runs after nearly every entry, and a clone would cost
 /// too much.
-fn look(context: &LeaderContext, settled: &mut Option<Settled>) -> Look {
-    let (now_ms, clock_ms, keeper) = (context.now_ms(), context.leadership.clock_ms(), context.keeper());
-    context.replica.look(|state| {
+fn look(context: &LeaderContext, settled: &mut Option<SettledPlan>) -> NextAction {
+    let (now_ms, clock_ms, keeper) = (context.now_ms(), context.leadership.clock_ms(), context.lease_tracker());
+    context.replica.with_state(|state| {
         if state.index.queue.is_empty() {
-            return Look::Empty;
+            return NextAction::Empty;
         }
         let holds = settled.as_mut().is_some_and(|settled| {
-            settled.lasts(clock_ms) && settled.still_holds(state, &keeper.unusable(state, now_ms))
+            settled.is_valid_at(clock_ms) && settled.still_holds(state, &keeper.unusable(state, now_ms))
         });
-        if holds { Look::Settled } else { Look::Plan }
+        if holds { NextAction::Settled } else { NextAction::Plan }
     })
 }
 
-enum Woken {
+enum WakeReason {
     Change,
     Preview(Preview),
     /// The replica stops.
@@ -134,14 +134,14 @@ async fn wait(
     applied: &mut watch::Receiver<Applied>,
     takes_preview: bool,
     idle: Duration,
-) -> Woken {
+) -> WakeReason {
     let preview = async { if takes_preview { context.replica.proposer().preview().await.ok() } else { None } };
     tokio::select! {
         biased;
-        changed = applied.changed() => if changed.is_ok() { Woken::Change } else { Woken::End },
-        () = context.heard.notified() => Woken::Change,
-        Some(preview) = preview => Woken::Preview(preview),
-        () = tokio::time::sleep(idle) => Woken::Change,
+        changed = applied.changed() => if changed.is_ok() { WakeReason::Change } else { WakeReason::End },
+        () = context.heard.notified() => WakeReason::Change,
+        Some(preview) = preview => WakeReason::Preview(preview),
+        () = tokio::time::sleep(idle) => WakeReason::Change,
     }
 }
 

@@ -7,23 +7,23 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use statemachine::NodeId;
 
 /// Longest remark, in characters.
-const CHARS: usize = 512;
+const MAX_WARNING_CHARS: usize = 512;
 
 #[derive(Default)]
-pub struct Remarks(Mutex<BTreeMap<NodeId, String>>);
+pub struct NodeWarnings(Mutex<BTreeMap<NodeId, String>>);
 
-impl Remarks {
+impl NodeWarnings {
     /// An empty remark clears the last one.
-    pub fn note(&self, node: NodeId, remark: &str) {
+    pub fn record(&self, node: NodeId, remark: &str) {
         let mut map = self.map();
         if remark.is_empty() {
             map.remove(&node);
         } else if map.get(&node).is_none_or(|known| known != remark) {
-            map.insert(node, remark.chars().take(CHARS).collect());
+            map.insert(node, remark.chars().take(MAX_WARNING_CHARS).collect());
         }
     }
 
-    pub fn of(&self, node: NodeId) -> String {
+    pub fn get(&self, node: NodeId) -> String {
         self.map().get(&node).cloned().unwrap_or_default()
     }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use scheduling::plan::{Cache, plan};
-use statemachine::command::{PartReport, Place, SetPolicy, SetPriority, SubmitJob, UpdateJob};
+use statemachine::command::{PartReport, TaskPlacement, SetPolicy, SetPriority, SubmitJob, UpdateJob};
 use statemachine::{Command, JobId};
 
 use crate::leader::world::{World, ended, gpus, job, machine, one_gpu};
@@ -22,14 +22,14 @@ fn world() -> (World, JobId) {
     (world, whole)
 }
 
-fn settle(world: &World) -> Settled {
+fn settle(world: &World) -> SettledPlan {
     let unheard = BTreeSet::new();
     let plan = plan(&world.state, &mut Cache::default(), &Limits::default(), &unheard);
     assert_eq!((plan.places.len(), plan.planned_starts.len()), (0, 1));
-    Settled::after(&plan, &Limits::default(), &world.state, unheard).expect("a complete cycle")
+    SettledPlan::after(&plan, &Limits::default(), &world.state, unheard).expect("a complete cycle")
 }
 
-fn holds(settled: &mut Settled, world: &World) -> bool {
+fn holds(settled: &mut SettledPlan, world: &World) -> bool {
     settled.still_holds(&world.state, &BTreeSet::new())
 }
 
@@ -76,14 +76,14 @@ fn a_shorter_job_a_higher_one_and_the_end_of_the_planned_start_wake_the_planner(
 fn time_alone_wakes_the_planner_where_something_is_kept() {
     let (mut world, _) = world();
     let mut settled = settle(&world);
-    world.wait(ORDER_KEEPS_MS.0 - 1);
+    world.wait(ORDER_TTL_MS.0 - 1);
     assert!(holds(&mut settled, &world));
     world.wait(1);
     assert!(!holds(&mut settled, &world), "the waiting jobs may stand in another order");
 }
 
 /// Three jobs of one GPU each, and a machine with two.
-fn full() -> (World, Settled, Vec<Place>) {
+fn full() -> (World, SettledPlan, Vec<TaskPlacement>) {
     let mut world = World::new();
     world.register(machine("n1", 1, 2));
     for _ in 0..3 {
@@ -91,7 +91,7 @@ fn full() -> (World, Settled, Vec<Place>) {
     }
     let plan = plan(&world.state, &mut Cache::default(), &Limits::default(), &BTreeSet::new());
     assert_eq!(plan.places.len(), 2);
-    let settled = Settled::after(&plan, &Limits::default(), &world.state, BTreeSet::new());
+    let settled = SettledPlan::after(&plan, &Limits::default(), &world.state, BTreeSet::new());
     (world, settled.expect("a complete cycle"), plan.places)
 }
 
@@ -140,9 +140,9 @@ fn urgent(min_run_ms: u64) -> World {
     world
 }
 
-fn planned(world: &World) -> (Plan, Option<Settled>) {
+fn planned(world: &World) -> (Plan, Option<SettledPlan>) {
     let plan = plan(&world.state, &mut Cache::default(), &Limits::default(), &BTreeSet::new());
-    let settled = Settled::after(&plan, &Limits::default(), &world.state, BTreeSet::new());
+    let settled = SettledPlan::after(&plan, &Limits::default(), &world.state, BTreeSet::new());
     (plan, settled)
 }
 

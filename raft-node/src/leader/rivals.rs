@@ -18,19 +18,19 @@ use trust::Tls;
 use super::LeaderContext;
 
 /// How long the older agent has to answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this time an agent that must wait tries again.
-pub const AGAIN: Duration = Duration::from_secs(1);
+pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a conflict is shown after the newer agent's last try. A service manager restarts it within seconds.
-const SHOWN: Duration = Duration::from_secs(30);
+const CONFLICT_TTL: Duration = Duration::from_secs(30);
 /// Shortest time between two log lines about one conflict.
-const SAID: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// In the reason of a silent node whose machine has another agent by now: an operator must not take the machine for dead.
 pub const LIVES: &str = "its machine lives";
 
 /// What answers at the older agent's address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Found {
+enum ProbeResult {
     /// An agent that identifies itself.
     Agent {
         machine: Vec<u8>,
@@ -46,14 +46,14 @@ enum Found {
 
 /// What happens to the newer agent's registration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ruling {
+enum RegistrationDecision {
     Takes,
     Refused,
     Waits,
 }
 
 /// An agent may always take its own place. `instance` identifies the newer agent's process.
-fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &Found) -> Ruling {
+fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &ProbeResult) -> RegistrationDecision {
     let same_boot = older.boot_id == newer.boot_id;
     // Two agents of one boot can't use one directory at once.
     let is_itself = same_boot && older.machine_id == newer.machine_id;
@@ -61,47 +61,47 @@ fn judge(older: &Node, newer: &RegisterNode, instance: &[u8], found: &Found) -> 
     let is_kept = |gpu: &Gpu| newer.gpus.iter().any(|has| has.uuid == gpu.uuid);
     let is_elsewhere = !same_boot && !older.gpus.is_empty() && !older.gpus.iter().any(is_kept);
     match found {
-        Found::Agent { instance: theirs, .. } if !is_elsewhere && !instance.is_empty() && theirs == instance => {
-            Ruling::Takes
+        ProbeResult::Agent { instance: theirs, .. } if !is_elsewhere && !instance.is_empty() && theirs == instance => {
+            RegistrationDecision::Takes
         }
-        Found::Agent { machine, boot, .. } if *machine == older.machine_id && *boot == older.boot_id => Ruling::Refused,
-        Found::Agent { .. } | Found::Closed if is_elsewhere => Ruling::Waits,
+        ProbeResult::Agent { machine, boot, .. } if *machine == older.machine_id && *boot == older.boot_id => RegistrationDecision::Refused,
+        ProbeResult::Agent { .. } | ProbeResult::Closed if is_elsewhere => RegistrationDecision::Waits,
         // The older agent is gone: its machine is up, and nothing or another agent listens at its address.
-        Found::Agent { .. } | Found::Closed
+        ProbeResult::Agent { .. } | ProbeResult::Closed
             if same_boot || names::host(&older.address) == names::host(&newer.address) =>
         {
-            Ruling::Takes
+            RegistrationDecision::Takes
         }
-        _ if is_itself => Ruling::Takes,
-        Found::Unnamed => Ruling::Refused,
-        Found::Agent { .. } | Found::Closed | Found::Silence => Ruling::Waits,
+        _ if is_itself => RegistrationDecision::Takes,
+        ProbeResult::Unnamed => RegistrationDecision::Refused,
+        ProbeResult::Agent { .. } | ProbeResult::Closed | ProbeResult::Silence => RegistrationDecision::Waits,
     }
 }
 
-async fn ask(address: &str, tls: Option<Tls>) -> Found {
-    match tokio::time::timeout(PATIENCE, names::connect(address)).await {
+async fn ask(address: &str, tls: Option<Tls>) -> ProbeResult {
+    match tokio::time::timeout(PROBE_TIMEOUT, names::connect(address)).await {
         Ok(Ok(_)) => {}
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Found::Closed,
-        _ => return Found::Silence,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return ProbeResult::Closed,
+        _ => return ProbeResult::Silence,
     }
     let client = Client::new(Vec::new(), Identity::default().trusting(tls));
-    let Ok(transport) = client.transport_to_agent(address) else { return Found::Silence };
+    let Ok(transport) = client.transport_to_agent(address) else { return ProbeResult::Silence };
     let mut agent = AgentLogsClient::new(transport);
-    match tokio::time::timeout(PATIENCE, agent.identify(v1::IdentifyRequest::default())).await {
+    match tokio::time::timeout(PROBE_TIMEOUT, agent.identify(v1::IdentifyRequest::default())).await {
         Ok(Ok(reply)) => {
             let v1::IdentifyReply { machine_id, boot_id, instance, .. } = reply.into_inner();
-            Found::Agent { machine: machine_id.to_vec(), boot: boot_id.to_vec(), instance: instance.to_vec() }
+            ProbeResult::Agent { machine: machine_id.to_vec(), boot: boot_id.to_vec(), instance: instance.to_vec() }
         }
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Found::Unnamed,
-        _ => Found::Silence,
+        Ok(Err(status)) if status.code() == Code::Unimplemented => ProbeResult::Unnamed,
+        _ => ProbeResult::Silence,
     }
 }
 
 /// Agents that were refused or told to wait in this term, by the contested name.
 #[derive(Default)]
-pub struct Rivals(Mutex<BTreeMap<String, Rival>>);
+pub struct DuplicateAgents(Mutex<BTreeMap<String, DuplicateAgent>>);
 
-struct Rival {
+struct DuplicateAgent {
     address: String,
     /// The newer agent is on the older one's machine, and waits for the end of that one's jobs: the directory was
     /// moved, restored or made anew.
@@ -111,38 +111,38 @@ struct Rival {
     said: Instant,
 }
 
-impl Rivals {
+impl DuplicateAgents {
     /// Notes a conflict; true if the log should report it. `waits`: the newer agent is not refused for good.
     fn note(&self, older: &Node, newer: &RegisterNode, waits: bool) -> bool {
         let (mut map, now) = (self.map(), Instant::now());
-        let last = map.get(&older.name).map(|rival| rival.said).filter(|said| now.duration_since(*said) < SAID);
+        let last = map.get(&older.name).map(|rival| rival.said).filter(|said| now.duration_since(*said) < LOG_INTERVAL);
         let waits_there = waits && older.boot_id == newer.boot_id;
-        let rival = Rival { address: newer.address.clone(), waits_there, tried: now, said: last.unwrap_or(now) };
+        let rival = DuplicateAgent { address: newer.address.clone(), waits_there, tried: now, said: last.unwrap_or(now) };
         map.insert(older.name.clone(), rival);
         last.is_none()
     }
 
     /// Forgets the conflict: an agent has registered under this name.
-    pub fn settle(&self, name: &str) {
+    pub fn clear(&self, name: &str) {
         self.map().remove(name);
     }
 
     /// The text that operators see about a conflict over this node's name; empty without one.
-    pub fn told(&self, node: &Node) -> String {
+    pub fn conflict_message(&self, node: &Node) -> String {
         let mut map = self.map();
-        map.retain(|_, rival| rival.tried.elapsed() < SAID);
-        match map.get(&node.name).filter(|rival| rival.tried.elapsed() < SHOWN) {
-            Some(Rival { address, waits_there: true, .. }) => format!(
+        map.retain(|_, rival| rival.tried.elapsed() < LOG_INTERVAL);
+        match map.get(&node.name).filter(|rival| rival.tried.elapsed() < CONFLICT_TTL) {
+            Some(DuplicateAgent { address, waits_there: true, .. }) => format!(
                 "{LIVES}: an agent with another directory, at {address}, waits there for the end of this one's jobs"
             ),
-            Some(Rival { address, .. }) if *address != node.address => {
+            Some(DuplicateAgent { address, .. }) if *address != node.address => {
                 format!("two agents have this name: this one at {}, refused is the one at {address}", node.address)
             }
             _ => String::new(),
         }
     }
 
-    fn map(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, Rival>> {
+    fn map(&self) -> std::sync::MutexGuard<'_, BTreeMap<String, DuplicateAgent>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -156,7 +156,7 @@ pub async fn admit(
     instance: &[u8],
     tls: Option<Tls>,
 ) -> Result<(), Status> {
-    check_gpus(state, newer, || context.unheard(state))?;
+    check_gpus(state, newer, || context.silent_nodes(state))?;
     let Some((id, older)) = known(state, &newer.name) else { return Ok(()) };
     if let Err(refused) = state.check_key(newer) {
         if context.rivals.note(older, newer, false) {
@@ -167,7 +167,7 @@ pub async fn admit(
     if !older.has_registered() {
         return Ok(());
     }
-    let left_ms = context.keeper().may_live_ms(state, id, context.now_ms());
+    let left_ms = context.lease_tracker().may_live_ms(state, id, context.now_ms());
     let leases = state.allocs.get(&id).map_or(0, |alloc| alloc.leases.len());
     // The machine or its agent's directory was set up anew: earlier jobs may still run, or their end was never reported.
     let is_anew = leases > 0 && older.machine_id != newer.machine_id;
@@ -179,14 +179,14 @@ pub async fn admit(
         return Ok(());
     }
     // The newer agent listens at the older one's address, so the older one can't.
-    let found = if older.address == newer.address { Found::Closed } else { ask(&older.address, tls).await };
+    let found = if older.address == newer.address { ProbeResult::Closed } else { ask(&older.address, tls).await };
     // What answers at the address of a renamed machine has another name by now.
-    let judged = if is_renamed(older) { Ruling::Takes } else { judge(older, newer, instance, &found) };
-    let ruling = if judged == Ruling::Takes && is_anew { Ruling::Waits } else { judged };
+    let judged = if is_renamed(older) { RegistrationDecision::Takes } else { judge(older, newer, instance, &found) };
+    let ruling = if judged == RegistrationDecision::Takes && is_anew { RegistrationDecision::Waits } else { judged };
     let (name, theirs, ours) = (&older.name, &older.address, &newer.address);
     match ruling {
-        Ruling::Takes => Ok(()),
-        Ruling::Refused => {
+        RegistrationDecision::Takes => Ok(()),
+        RegistrationDecision::Refused => {
             if context.rivals.note(older, newer, false) {
                 tracing::warn!(
                     name,
@@ -199,12 +199,12 @@ pub async fn admit(
             let trade = told_to_trade(state, newer).unwrap_or_default();
             Err(error::refusal(reason::IDENTITY_CONFLICT, text + &trade))
         }
-        Ruling::Waits => {
+        RegistrationDecision::Waits => {
             if context.rivals.note(older, newer, true) {
                 let what = "an agent waits for an older one's end";
                 tracing::info!(name, older = theirs, newer = ours, ?found, left_ms, "{what}");
             }
-            Err(error::retry_later(reason::BUSY, told_to_wait(older, ours, leases, left_ms), AGAIN))
+            Err(error::retry_later(reason::BUSY, told_to_wait(older, ours, leases, left_ms), RETRY_DELAY))
         }
     }
 }
@@ -252,16 +252,16 @@ fn check_gpus(state: &State, newer: &RegisterNode, unheard: impl Fn() -> BTreeSe
     let silent = if others.is_empty() { BTreeSet::new() } else { unheard() };
     let Some(owner) = others.difference(&silent).next() else { return Ok(()) };
     let text = format!("{} has a GPU that this machine names, too, and its agent answers", state.node_name(*owner));
-    Err(error::retry_later(reason::BUSY, text, AGAIN))
+    Err(error::retry_later(reason::BUSY, text, RETRY_DELAY))
 }
 
 /// Retires the node under which a machine was known before it got a new name: that node gets no more work, and leases
 /// that never reached its agent are given back, so that they start elsewhere. If the older agent still answers, it is
 /// another one with a copy of the directory, and nothing is retired.
-pub async fn renamed(state: &State, newer: &RegisterNode, instance: &[u8], tls: Option<Tls>) -> Vec<Command> {
+pub async fn retire_renamed_node(state: &State, newer: &RegisterNode, instance: &[u8], tls: Option<Tls>) -> Vec<Command> {
     let Some((id, older)) = former(state, newer) else { return Vec::new() };
-    let found = if older.address == newer.address { Found::Closed } else { ask(&older.address, tls).await };
-    if judge(older, newer, instance, &found) != Ruling::Takes {
+    let found = if older.address == newer.address { ProbeResult::Closed } else { ask(&older.address, tls).await };
+    if judge(older, newer, instance, &found) != RegistrationDecision::Takes {
         return Vec::new();
     }
     leave(state, (id, older), newer)
@@ -335,39 +335,39 @@ mod tests {
     use super::super::world::{World, machine, one_gpu};
     use super::*;
 
-    fn agent(node: &RegisterNode, instance: u8) -> Found {
-        Found::Agent { machine: node.machine_id.to_vec(), boot: node.boot_id.to_vec(), instance: vec![instance; 16] }
+    fn agent(node: &RegisterNode, instance: u8) -> ProbeResult {
+        ProbeResult::Agent { machine: node.machine_id.to_vec(), boot: node.boot_id.to_vec(), instance: vec![instance; 16] }
     }
 
     #[test]
     fn an_agent_takes_a_place_once_the_older_one_is_gone() {
-        use Ruling::{Refused, Takes, Waits};
+        use RegistrationDecision::{Refused, Takes, Waits};
         let mut world = World::new();
         let first = RegisterNode { address: "10.0.0.1:7500".into(), ..machine("n1", 1, 0) };
         let (id, _) = world.register(first.clone());
         let older = world.state.nodes.get(&id).unwrap().value.clone();
-        let rule = |newer: &RegisterNode, found: Found| judge(&older, newer, &[2; 16], &found);
+        let rule = |newer: &RegisterNode, found: ProbeResult| judge(&older, newer, &[2; 16], &found);
 
         let restarted = RegisterNode { address: "10.0.0.1:9".into(), ..first.clone() };
-        assert_eq!(rule(&restarted, Found::Closed), Takes);
-        assert_eq!(rule(&restarted, Found::Silence), Takes, "a firewall between replicas and agents");
-        assert_eq!(rule(&restarted, Found::Unnamed), Takes);
+        assert_eq!(rule(&restarted, ProbeResult::Closed), Takes);
+        assert_eq!(rule(&restarted, ProbeResult::Silence), Takes, "a firewall between replicas and agents");
+        assert_eq!(rule(&restarted, ProbeResult::Unnamed), Takes);
         assert_eq!(rule(&restarted, agent(&first, 2)), Takes, "itself, by another address");
         assert_eq!(rule(&restarted, agent(&first, 1)), Refused, "a machine that was resumed twice");
 
         let clone = RegisterNode { address: "10.0.0.2:7500".into(), boot_id: [9; 16], ..first.clone() };
         assert_eq!(rule(&clone, agent(&first, 1)), Refused);
-        assert_eq!(rule(&clone, Found::Unnamed), Refused);
-        assert_eq!(rule(&clone, Found::Silence), Waits);
-        assert_eq!(rule(&clone, Found::Closed), Waits, "its own log port may be closed by a rule");
+        assert_eq!(rule(&clone, ProbeResult::Unnamed), Refused);
+        assert_eq!(rule(&clone, ProbeResult::Silence), Waits);
+        assert_eq!(rule(&clone, ProbeResult::Closed), Waits, "its own log port may be closed by a rule");
 
         let rebooted = RegisterNode { address: "10.0.0.1:9".into(), boot_id: [9; 16], ..first.clone() };
-        assert_eq!(rule(&rebooted, Found::Closed), Takes);
-        assert_eq!(rule(&rebooted, Found::Silence), Waits);
+        assert_eq!(rule(&rebooted, ProbeResult::Closed), Takes);
+        assert_eq!(rule(&rebooted, ProbeResult::Silence), Waits);
 
         let copy = RegisterNode { address: "10.0.0.1:9".into(), machine_id: [9; 16], ..first.clone() };
         assert_eq!(rule(&copy, agent(&first, 1)), Refused);
-        assert_eq!(rule(&copy, Found::Closed), Takes);
+        assert_eq!(rule(&copy, ProbeResult::Closed), Takes);
         let another = RegisterNode { machine_id: [5; 16], ..first };
         assert_eq!(rule(&copy, agent(&another, 5)), Takes, "the port is another agent's by now");
     }
@@ -380,13 +380,13 @@ mod tests {
         let older = world.state.nodes.get(&id).unwrap().value.clone();
         let rule = |boot_id, gpus: &[_]| {
             let newer = RegisterNode { boot_id, gpus: gpus.to_vec(), ..first.clone() };
-            judge(&older, &newer, &[2; 16], &Found::Closed)
+            judge(&older, &newer, &[2; 16], &ProbeResult::Closed)
         };
         let others = machine("n1", 2, 2).gpus;
-        assert_eq!(rule([9; 16], &others), Ruling::Waits);
-        assert_eq!(rule([9; 16], &[]), Ruling::Waits);
-        assert_eq!(rule([9; 16], &first.gpus[1..]), Ruling::Takes, "one GPU was taken out");
-        assert_eq!(rule(first.boot_id, &others), Ruling::Takes, "the GPUs were cut into slices");
+        assert_eq!(rule([9; 16], &others), RegistrationDecision::Waits);
+        assert_eq!(rule([9; 16], &[]), RegistrationDecision::Waits);
+        assert_eq!(rule([9; 16], &first.gpus[1..]), RegistrationDecision::Takes, "one GPU was taken out");
+        assert_eq!(rule(first.boot_id, &others), RegistrationDecision::Takes, "the GPUs were cut into slices");
     }
 
     #[test]
@@ -398,19 +398,19 @@ mod tests {
         let told = told_to_wait(&older, "10.0.0.1:9", 1, 15_001);
         assert!(told.contains("in 16 s if no other replica begins to lead before"), "{told}");
 
-        let rivals = Rivals::default();
-        assert_eq!(rivals.told(&older), "");
+        let rivals = DuplicateAgents::default();
+        assert_eq!(rivals.conflict_message(&older), "");
         // The agent's directory was moved, and its port is the same.
         let moved = RegisterNode { machine_id: [9; 16], ..first.clone() };
         assert!(rivals.note(&older, &moved, true) && !rivals.note(&older, &moved, true), "the log has it once");
-        assert!(rivals.told(&older).starts_with(LIVES), "{}", rivals.told(&older));
+        assert!(rivals.conflict_message(&older).starts_with(LIVES), "{}", rivals.conflict_message(&older));
         let clone = RegisterNode { boot_id: [9; 16], address: "10.0.0.2:9".into(), ..first };
         for waits in [true, false] {
             rivals.note(&older, &clone, waits);
-            assert!(rivals.told(&older).starts_with("two agents have this name"), "{}", rivals.told(&older));
+            assert!(rivals.conflict_message(&older).starts_with("two agents have this name"), "{}", rivals.conflict_message(&older));
         }
-        rivals.settle("n1");
-        assert_eq!(rivals.told(&older), "");
+        rivals.clear("n1");
+        assert_eq!(rivals.conflict_message(&older), "");
     }
 
     #[test]

@@ -9,10 +9,10 @@ use statemachine::NodeId;
 use statemachine::fit::is_unfit;
 
 #[derive(Default)]
-pub struct Troubles(Mutex<BTreeMap<NodeId, ReportHealthRequest>>);
+pub struct HealthReports(Mutex<BTreeMap<NodeId, ReportHealthRequest>>);
 
-impl Troubles {
-    pub fn note(&self, report: &ReportHealthRequest) {
+impl HealthReports {
+    pub fn record(&self, report: &ReportHealthRequest) {
         let node = NodeId(report.node_id);
         // An agent of an earlier release tells only of changes, so its last word may be outdated.
         match report.troubles.as_ref().is_some_and(|troubles| !troubles.gpus.is_empty() || is_unfit(&report.unfit)) {
@@ -21,7 +21,7 @@ impl Troubles {
         };
     }
 
-    pub fn of(&self, node: NodeId) -> Option<ReportHealthRequest> {
+    pub fn get(&self, node: NodeId) -> Option<ReportHealthRequest> {
         self.map().get(&node).cloned()
     }
 

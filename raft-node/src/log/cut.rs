@@ -37,12 +37,12 @@ pub(crate) fn exchanged(log: &Path) {
 }
 
 /// The bytes of the current segment that no sync has made durable.
-pub(super) struct AtRisk {
+pub(super) struct UnsyncedBytes {
     /// All bytes from this offset on.
     from: u64,
 }
 
-impl AtRisk {
+impl UnsyncedBytes {
     /// All bytes that are written from `len` on are at risk.
     pub(super) fn behind(len: u64) -> Self {
         Self { from: len }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::segment::EntryCursor;
 use super::shared::{Request, Shared};
-use super::view::{Lookup, Room};
+use super::view::{Lookup, ReadBudget};
 use super::writer::Writer;
 use super::{Done, EntryId, LogError, LogState, Options, Record, Vote, recovery};
 
@@ -37,7 +37,7 @@ impl Log {
         let writer = Writer::new(options, shared.clone(), requests, recovered);
         #[cfg(feature = "simulated")]
         let io_thread = {
-            crate::simulated::disk::mount(dir, super::ByHand::new(writer));
+            crate::simulated::disk::mount(dir, super::SimulatedWriter::new(writer));
             None
         };
         #[cfg(not(feature = "simulated"))]
@@ -247,7 +247,7 @@ impl PendingRead {
         if !self.blocks() {
             return Ok(self.found.in_ram);
         }
-        let mut room = Room(self.max_bytes);
+        let mut room = ReadBudget(self.max_bytes);
         let mut records = Vec::with_capacity(self.found.on_disk.len() + self.found.in_ram.len());
         let mut cursor = EntryCursor::default();
         for (index, segment, offset) in &self.found.on_disk {

@@ -44,7 +44,7 @@ pub(crate) use cut::exchanged;
 pub use engine::{Log, LogReader, PendingRead};
 pub use frame::MAX_DATA;
 #[cfg(feature = "simulated")]
-pub(crate) use writer::ByHand;
+pub(crate) use writer::SimulatedWriter;
 
 /// Whether this file of a closed log only keeps space, and is made anew if it is missing.
 pub(crate) fn holds_nothing(path: &Path) -> bool {

@@ -18,15 +18,15 @@ use super::frame::{self, Base, Frame, Kind};
 use super::reserve;
 use super::segment::{Segment, SegmentFile};
 use super::space::is_zero;
-use super::view::{Place, View};
-use super::vote::{Found, VoteFiles};
-use super::witness::{Known, Witness};
+use super::view::{FramePosition, View};
+use super::vote::{StoredVote, VoteFiles};
+use super::witness::{DurableOffset, DurableOffsetFile};
 use super::{LogError, Options, Record, Vote};
 use crate::open_dir::OpenDir;
 
 /// Tries to get the lock, 300 ms in all.
-const LOCK_TRIES: u32 = 30;
-const LOCK_PAUSE: Duration = Duration::from_millis(10);
+const MAX_LOCK_ATTEMPTS: u32 = 30;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// An opened log: everything in it is durable.
 pub(super) struct Recovered {
@@ -47,7 +47,7 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<Recovered, LogError>
     let (kept, orphans) = segment_numbers(dir)?;
     let (vote, known) = find_vote(dir, !kept.is_empty())?;
     let plan = replay(dir, &kept, vote, options)?;
-    let known = known.max(Witness::look(dir).unwrap_or_default());
+    let known = known.max(DurableOffsetFile::read(dir).unwrap_or_default());
     check_durable(dir, &plan, known)?;
     commit(locked, options, plan, orphans, (vote, known))
 }
@@ -56,10 +56,10 @@ pub(super) fn open(dir: &Path, options: &Options) -> Result<Recovered, LogError>
 /// a process that it has just forked holds the lock, too, until its exec.
 fn lock(dir: &Path) -> Result<OpenDir, LogError> {
     let open = OpenDir::open(dir).map_err(LogError::io("open", dir))?;
-    for _ in 0..LOCK_TRIES {
+    for _ in 0..MAX_LOCK_ATTEMPTS {
         match flock(&open.file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(open),
-            Err(rustix::io::Errno::WOULDBLOCK) => std::thread::sleep(LOCK_PAUSE),
+            Err(rustix::io::Errno::WOULDBLOCK) => std::thread::sleep(LOCK_RETRY_DELAY),
             Err(error) => return Err(LogError::io("lock", dir)(error.into())),
         }
     }
@@ -82,14 +82,14 @@ fn segment_numbers(dir: &Path) -> Result<(Vec<u32>, Vec<PathBuf>), LogError> {
 }
 
 /// The vote, and how far the log was durable when the vote was saved.
-fn find_vote(dir: &Path, has_log: bool) -> Result<(Option<Vote>, Known), LogError> {
+fn find_vote(dir: &Path, has_log: bool) -> Result<(Option<Vote>, DurableOffset), LogError> {
     let lost = |what: &str| Err(LogError::VoteLost { path: dir.join("vote-a"), what: what.to_owned() });
-    match (VoteFiles::look(dir)?, has_log) {
-        (Found::Vote(Some(_), _), false) => Err(LogError::damaged(dir, 0, "there is a vote but no log")),
-        (Found::Vote(vote, known), _) => Ok((vote, known)),
-        (Found::Blank, false) => Ok((None, Known::default())),
-        (Found::Blank, true) => lost("there is a log but no readable vote, neither here nor in vote-b"),
-        (Found::Bad, _) => lost("both copies of the vote, this one and vote-b, are damaged"),
+    match (VoteFiles::inspect(dir)?, has_log) {
+        (StoredVote::Vote(Some(_), _), false) => Err(LogError::damaged(dir, 0, "there is a vote but no log")),
+        (StoredVote::Vote(vote, known), _) => Ok((vote, known)),
+        (StoredVote::Blank, false) => Ok((None, DurableOffset::default())),
+        (StoredVote::Blank, true) => lost("there is a log but no readable vote, neither here nor in vote-b"),
+        (StoredVote::Bad, _) => lost("both copies of the vote, this one and vote-b, are damaged"),
     }
 }
 
@@ -143,9 +143,9 @@ fn replay(dir: &Path, numbers: &[u32], vote: Option<Vote>, options: &Options) ->
 }
 
 /// Fails if the log ends before the point up to which it was once durable.
-fn check_durable(dir: &Path, plan: &Plan, known: Known) -> Result<(), LogError> {
+fn check_durable(dir: &Path, plan: &Plan, known: DurableOffset) -> Result<(), LogError> {
     let end =
-        plan.segments.back().map(|last| Known { segment: last.file.number, offset: last.len }).unwrap_or_default();
+        plan.segments.back().map(|last| DurableOffset { segment: last.file.number, offset: last.len }).unwrap_or_default();
     if end >= known {
         return Ok(());
     }
@@ -190,7 +190,7 @@ fn replay_segment(view: &mut View, file: Arc<SegmentFile>, bytes: &Bytes, newest
             }
             break;
         };
-        let place = Place { segment: segment.file.number, offset: at as u32 };
+        let place = FramePosition { segment: segment.file.number, offset: at as u32 };
         apply(view, &found, place, bytes).map_err(|what| LogError::damaged(&segment.file.path, at, what))?;
         if found.kind == Kind::Entry {
             segment.max_index = segment.max_index.max(Some(found.id.index));
@@ -224,7 +224,7 @@ fn judge_bad_frame(file: &SegmentFile, bytes: &[u8], at: u64, newest: bool) -> R
 }
 
 /// Applies one frame to the view. The error says what does not fit.
-fn apply(view: &mut View, found: &Frame<'_>, place: Place, bytes: &Bytes) -> Result<(), String> {
+fn apply(view: &mut View, found: &Frame<'_>, place: FramePosition, bytes: &Bytes) -> Result<(), String> {
     let at_head = place.offset as usize == frame::FILE_HEADER;
     if at_head != (found.kind == Kind::Base) {
         return Err(format!("a {:?} frame may not lie here", found.kind));
@@ -275,7 +275,7 @@ fn commit(
     options: &Options,
     plan: Plan,
     orphans: Vec<PathBuf>,
-    (vote, known): (Option<Vote>, Known),
+    (vote, known): (Option<Vote>, DurableOffset),
 ) -> Result<Recovered, LogError> {
     let Plan { mut view, mut segments, unborn, cut, read } = plan;
     let dir = &open;

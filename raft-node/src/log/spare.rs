@@ -14,11 +14,11 @@ use crate::open_dir::OpenDir;
 
 pub(super) const FILE: &str = "spare";
 /// Bytes of zeros before each sync. A sync of the log waits for one such piece at most, not for the whole file.
-const STEP: u64 = 256 << 10;
+const FILL_CHUNK_BYTES: u64 = 256 << 10;
 /// The longest time over which these pieces are spread.
-const SPREAD: Duration = Duration::from_millis(500);
+const MAX_FILL_DURATION: Duration = Duration::from_millis(500);
 /// Time until the next try after a failure.
-const RETRY: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) struct Spare {
     dir: Arc<OpenDir>,
@@ -55,7 +55,7 @@ impl Spare {
         let (dir, bytes, stop) = (self.dir.clone(), self.bytes, self.stop.clone());
         let maker = std::thread::Builder::new()
             .name("ares-log-spare".to_owned())
-            .spawn(move || make(&dir, bytes, within.min(SPREAD), &stop).inspect_err(|_| drop(dir.remove(FILE))));
+            .spawn(move || make(&dir, bytes, within.min(MAX_FILL_DURATION), &stop).inspect_err(|_| drop(dir.remove(FILE))));
         match maker {
             Ok(maker) => self.maker = Some(maker),
             Err(error) => self.failed(&error),
@@ -85,7 +85,7 @@ impl Spare {
 
     fn failed(&mut self, error: &io::Error) {
         tracing::debug!(dir = %self.dir.path.display(), %error, "the next segment's file was not made ahead");
-        self.next_try = Instant::now() + RETRY;
+        self.next_try = Instant::now() + RETRY_DELAY;
     }
 }
 
@@ -114,7 +114,7 @@ fn is_whole(mut file: &File, bytes: u64) -> io::Result<bool> {
     if file.metadata()?.len() != bytes {
         return Ok(false);
     }
-    let mut piece = vec![0; bytes.min(STEP) as usize];
+    let mut piece = vec![0; bytes.min(FILL_CHUNK_BYTES) as usize];
     loop {
         match file.read(&mut piece)? {
             0 => return Ok(true),
@@ -134,7 +134,7 @@ fn fill(dir: &OpenDir, file: &File, bytes: u64, within: Duration, stop: &AtomicB
         if stop.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::Interrupted.into());
         }
-        let next = bytes.min(at + STEP);
+        let next = bytes.min(at + FILL_CHUNK_BYTES);
         write_zeros(file, at..next)?;
         file.sync_data()?;
         let due = within.mul_f64(next as f64 / bytes as f64);
@@ -177,10 +177,10 @@ mod tests {
     #[test]
     fn its_pieces_are_spread_over_the_given_time() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut spare, began) = (spare_in(dir.path(), 4 * STEP), Instant::now());
+        let (mut spare, began) = (spare_in(dir.path(), 4 * FILL_CHUNK_BYTES), Instant::now());
         spare.prepare(Duration::from_secs(3_600));
         assert!(!spare.is_wanted());
-        assert!(wait_for(&mut spare).is_some() && began.elapsed() >= SPREAD);
+        assert!(wait_for(&mut spare).is_some() && began.elapsed() >= MAX_FILL_DURATION);
     }
 
     #[test]

@@ -15,13 +15,13 @@ use openraft::{OptionalSend, RaftLogReader};
 use tokio::sync::oneshot;
 
 use super::{Done, EntryId, Log, LogError, LogReader, Record};
-use crate::raft::ballot::Ballot;
+use crate::raft::ballot::ElectionPacer;
 use crate::raft::types::{Entry, EntryPayload, LeaderId, LogId, Payload, TypeConfig, Vote};
 use crate::runtime::blocking;
 
 /// Bytes of entries in one append to a follower, and in one step of apply: well below a message's limit, and enough to
 /// fill a link.
-const BATCH_BYTES: usize = 1 << 20;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 
 /// Tags of records, for the kinds of openraft's payloads.
 const BLANK: u8 = 0;
@@ -32,16 +32,16 @@ const MEMBERSHIP: u8 = 2;
 #[derive(Clone)]
 pub struct LogStore {
     log: Arc<Log>,
-    ballot: Ballot,
+    ballot: ElectionPacer,
 }
 
 impl LogStore {
     pub fn new(log: Arc<Log>) -> LogStore {
-        LogStore { log, ballot: Ballot::default() }
+        LogStore { log, ballot: ElectionPacer::default() }
     }
 
     /// Tells the ballot how long votes take.
-    pub fn telling(self, ballot: Ballot) -> LogStore {
+    pub fn with_election_pacer(self, ballot: ElectionPacer) -> LogStore {
         LogStore { ballot, ..self }
     }
 }
@@ -124,7 +124,7 @@ impl RaftLogReader<TypeConfig> for EntryReader {
     /// as if it came right after the follower's last entry, and leave a gap in that log. The network ends such a
     /// stream.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start..end, BATCH_BYTES).await?;
+        let entries = self.read(start..end, MAX_BATCH_BYTES).await?;
         let is_gap = entries.first().is_some_and(|first| first.log_id.index > start);
         Ok(if is_gap { Vec::new() } else { entries })
     }
@@ -135,7 +135,7 @@ impl RaftLogReader<TypeConfig> for EntryReader {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let steps = stream::try_unfold((self.clone(), half_open(range)), |(mut reader, range)| async move {
-            let entries = reader.read(range.clone(), BATCH_BYTES).await?;
+            let entries = reader.read(range.clone(), MAX_BATCH_BYTES).await?;
             let Some(last) = entries.last() else { return Ok(None) };
             let rest = last.log_id.index + 1..range.end;
             let entries = stream::iter(entries.into_iter().map(Ok::<_, io::Error>));

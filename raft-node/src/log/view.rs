@@ -13,7 +13,7 @@ use super::{EntryId, LogError, LogState, Record, Vote};
 
 /// The position of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct FramePosition {
     pub segment: u32,
     pub offset: u32,
 }
@@ -29,9 +29,9 @@ pub(super) struct Lookup {
 }
 
 /// Counts down the bytes that a reader wants. The first record always fits.
-pub(super) struct Room(pub usize);
+pub(super) struct ReadBudget(pub usize);
 
-impl Room {
+impl ReadBudget {
     pub(super) fn is_left(&self) -> bool {
         self.0 > 0
     }
@@ -55,7 +55,7 @@ pub(super) struct View {
     tail_bytes: usize,
     tail_limit: usize,
     /// Places of the entries from `places_first` on. They follow the disk, so they may lag behind `live`.
-    places: VecDeque<Place>,
+    places: VecDeque<FramePosition>,
     places_first: u64,
     /// End of the entries that are known to be on disk: all live ones below it are durable.
     durable_end: u64,
@@ -170,7 +170,7 @@ impl View {
     }
 
     /// Notes that the writer put entry `index` at `place`.
-    pub(super) fn place(&mut self, index: u64, place: Place) {
+    pub(super) fn place(&mut self, index: u64, place: FramePosition) {
         if index < self.live.start {
             return;
         }
@@ -215,7 +215,7 @@ impl View {
         let range = range.start.max(self.live.start)..range.end.min(self.live.end);
         let tail_first = self.live.end - self.tail.len() as u64;
         let mut found = Lookup::default();
-        let mut room = Room(max_bytes);
+        let mut room = ReadBudget(max_bytes);
         for index in range.start..range.end.min(tail_first) {
             if !room.take(0) {
                 break;

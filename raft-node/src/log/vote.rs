@@ -12,7 +12,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::witness::Known;
+use super::witness::DurableOffset;
 use super::{LogError, Vote};
 use crate::open_dir::OpenDir;
 
@@ -30,9 +30,9 @@ pub(super) struct VoteFiles {
 }
 
 /// The state of the copies on disk.
-pub(super) enum Found {
+pub(super) enum StoredVote {
     /// At least one copy is good: its vote, and how far the log was durable.
-    Vote(Option<Vote>, Known),
+    Vote(Option<Vote>, DurableOffset),
     /// No copy is good, and at most one was ever written: the first start did not finish.
     Blank,
     /// Both copies were written and both are bad.
@@ -41,7 +41,7 @@ pub(super) enum Found {
 
 impl VoteFiles {
     /// Reads the copies in `dir`; changes nothing.
-    pub(super) fn look(dir: &Path) -> Result<Found, LogError> {
+    pub(super) fn inspect(dir: &Path) -> Result<StoredVote, LogError> {
         let mut written = 0;
         let mut good = Vec::new();
         for name in NAMES {
@@ -59,15 +59,15 @@ impl VoteFiles {
             }
         }
         Ok(match good.into_iter().max() {
-            Some((vote, known)) => Found::Vote(vote, known),
-            None if written < NAMES.len() => Found::Blank,
-            None => Found::Bad,
+            Some((vote, known)) => StoredVote::Vote(vote, known),
+            None if written < NAMES.len() => StoredVote::Blank,
+            None => StoredVote::Bad,
         })
     }
 
     /// Opens both copies, creates missing ones, and makes `vote` durable in both: what was read before may be in the
     /// page cache only.
-    pub(super) fn open(dir: &OpenDir, vote: Option<Vote>, known: Known) -> Result<VoteFiles, LogError> {
+    pub(super) fn open(dir: &OpenDir, vote: Option<Vote>, known: DurableOffset) -> Result<VoteFiles, LogError> {
         let open = |name: &str| {
             let path = dir.path.join(name);
             let file = dir.open_or_create(name).map_err(LogError::io("open", &path))?;
@@ -87,7 +87,7 @@ impl VoteFiles {
     }
 
     /// Saves the vote in both copies. `known`: the point up to which the log is certainly durable.
-    pub(super) fn save(&self, vote: Option<Vote>, known: Known) -> Result<(), LogError> {
+    pub(super) fn save(&self, vote: Option<Vote>, known: DurableOffset) -> Result<(), LogError> {
         let bytes = encode(vote, known);
         for (path, file) in &self.copies {
             file.write_all_at(&bytes, 0).map_err(LogError::io("write", path))?;
@@ -97,7 +97,7 @@ impl VoteFiles {
     }
 }
 
-fn encode(vote: Option<Vote>, known: Known) -> [u8; LEN] {
+fn encode(vote: Option<Vote>, known: DurableOffset) -> [u8; LEN] {
     let mut out = [0; LEN];
     let Vote { term, node, committed } = vote.unwrap_or_default();
     out[..8].copy_from_slice(MAGIC);
@@ -114,7 +114,7 @@ fn encode(vote: Option<Vote>, known: Known) -> [u8; LEN] {
 }
 
 /// Version and contents of a copy; `None` if it is not whole.
-fn decode(bytes: &[u8]) -> Option<(u32, Option<Vote>, Known)> {
+fn decode(bytes: &[u8]) -> Option<(u32, Option<Vote>, DurableOffset)> {
     let bytes: &[u8; LEN] = bytes.try_into().ok()?;
     let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     let half = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
@@ -122,7 +122,7 @@ fn decode(bytes: &[u8]) -> Option<(u32, Option<Vote>, Known)> {
         return None;
     }
     let vote = Vote { term: word(14), node: word(22), committed: bytes[13] == 1 };
-    let known = Known { segment: half(30), offset: word(34) };
+    let known = DurableOffset { segment: half(30), offset: word(34) };
     Some((half(8), (bytes[12] == 1).then_some(vote), known))
 }
 
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn the_bytes_of_the_vote_stay() {
         let vote = Some(Vote { term: 7, node: 9, committed: true });
-        let known = Known { segment: 3, offset: 500 };
+        let known = DurableOffset { segment: 3, offset: 500 };
         let bytes = encode(vote, known);
         assert_eq!(decode(&bytes), Some((VERSION, vote, known)));
         let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();

@@ -19,19 +19,19 @@ const LEN: usize = 28;
 /// Everything before this offset of this segment was durable; segment 0: nothing is known. It only grows, since frames
 /// that remove entries are written behind these.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Known {
+pub(super) struct DurableOffset {
     pub segment: u32,
     pub offset: u64,
 }
 
-pub(super) struct Witness {
+pub(super) struct DurableOffsetFile {
     path: PathBuf,
     /// `None` if the file can't be created, as on a full disk.
     file: Option<File>,
 }
 
-impl Witness {
-    pub(super) fn look(dir: &Path) -> Option<Known> {
+impl DurableOffsetFile {
+    pub(super) fn read(dir: &Path) -> Option<DurableOffset> {
         let path = dir.join(FILE);
         let bytes = match std::fs::read(&path) {
             Ok(bytes) => bytes,
@@ -48,15 +48,15 @@ impl Witness {
         known
     }
 
-    pub(super) fn open(dir: &OpenDir) -> Witness {
-        Witness { path: dir.path.join(FILE), file: dir.open_or_create(FILE).ok() }
+    pub(super) fn open(dir: &OpenDir) -> DurableOffsetFile {
+        DurableOffsetFile { path: dir.path.join(FILE), file: dir.open_or_create(FILE).ok() }
     }
 
     pub(super) fn is_gone(&self, dir: &OpenDir) -> bool {
         self.file.as_ref().is_some_and(|file| dir.has_lost(FILE, file))
     }
 
-    pub(super) fn note(&self, known: Known) {
+    pub(super) fn record(&self, known: DurableOffset) {
         let written = self.file.as_ref().map_or(Ok(()), |file| file.write_all_at(&encode(known), 0));
         if let Err(error) = written {
             tracing::warn!(path = %self.path.display(), %error, "the note of what is durable cannot be written");
@@ -64,7 +64,7 @@ impl Witness {
     }
 }
 
-fn encode(known: Known) -> [u8; LEN] {
+fn encode(known: DurableOffset) -> [u8; LEN] {
     let mut out = [0; LEN];
     out[..8].copy_from_slice(MAGIC);
     out[8..12].copy_from_slice(&VERSION.to_le_bytes());
@@ -75,13 +75,13 @@ fn encode(known: Known) -> [u8; LEN] {
     out
 }
 
-fn decode(bytes: &[u8]) -> Option<Known> {
+fn decode(bytes: &[u8]) -> Option<DurableOffset> {
     let bytes: &[u8; LEN] = bytes.try_into().ok()?;
     let half = |at: usize| u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"));
     if &bytes[..8] != MAGIC || half(8) != VERSION || half(24) != crc32fast::hash(&bytes[..24]) {
         return None;
     }
-    Some(Known { segment: half(12), offset: u64::from_le_bytes(bytes[16..24].try_into().expect("eight bytes")) })
+    Some(DurableOffset { segment: half(12), offset: u64::from_le_bytes(bytes[16..24].try_into().expect("eight bytes")) })
 }
 
 #[cfg(test)]
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn the_bytes_of_the_note_stay() {
-        let known = Known { segment: 3, offset: 500 };
+        let known = DurableOffset { segment: 3, offset: 500 };
         let bytes = encode(known);
         let hex: String = bytes.iter().map(|b| format!("{b:02x}")).collect();
         assert_eq!(hex, "4152455353594e430529350103000000f4010000000000000e84ed23");

@@ -30,31 +30,31 @@ use super::segment::{Segment, SegmentFile};
 use super::shared::{Request, Shared};
 use super::space::is_full;
 use super::spare::Spare;
-use super::view::Place;
+use super::view::FramePosition;
 use super::vote::VoteFiles;
-use super::witness::{Known, Witness};
+use super::witness::{DurableOffset, DurableOffsetFile};
 use super::{Done, EntryId, LogError, Options, Record, Vote};
 use crate::open_dir::OpenDir;
 
 #[cfg(feature = "simulated")]
-pub(crate) use by_hand::ByHand;
+pub(crate) use by_hand::SimulatedWriter;
 
 /// Bytes of frames that are gathered before a write.
 const BUFFER_BYTES: usize = 1 << 20;
 /// Bytes taken from the queue before a sync, so that the first requests do not wait too long.
-const BATCH_BYTES: usize = 16 << 20;
+const MAX_BATCH_BYTES: usize = 16 << 20;
 /// Fastest growth of the log, in bytes per second, at which a spare segment is made. Beyond it the disk is busy with
 /// the data, and zeros in advance would double that.
-const SPARE_PACE: u64 = 32 << 20;
+const MAX_GROWTH_RATE_FOR_SPARE: u64 = 32 << 20;
 /// Time between tries to write to a full disk.
-const RETRY: Duration = Duration::from_millis(200);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 pub(super) struct Writer {
     options: Options,
     shared: Arc<Shared>,
     queue: Receiver<Request>,
     votes: VoteFiles,
-    witness: Witness,
+    witness: DurableOffsetFile,
     reserve: Reserve,
     next_reserve_try: Instant,
     next_look: Instant,
@@ -75,7 +75,7 @@ pub(super) struct Writer {
     waiting: Vec<Done>,
     purged_since_sync: bool,
     #[cfg(feature = "simulated")]
-    at_risk: super::cut::AtRisk,
+    at_risk: super::cut::UnsyncedBytes,
     /// Locked.
     dir: Arc<OpenDir>,
 }
@@ -114,7 +114,7 @@ impl Writer {
         let reserve = Reserve::new(dir.clone(), options.reserve_bytes);
         let spare = Spare::new(dir.clone(), options.segment_bytes);
         shared.begin(view);
-        let witness = Witness::open(&dir);
+        let witness = DurableOffsetFile::open(&dir);
         let recovered_len = current.len;
         let mut writer = Writer {
             synced: recovered_len,
@@ -134,7 +134,7 @@ impl Writer {
             waiting: Vec::new(),
             purged_since_sync: false,
             #[cfg(feature = "simulated")]
-            at_risk: super::cut::AtRisk::behind(recovered_len),
+            at_risk: super::cut::UnsyncedBytes::behind(recovered_len),
             dir,
             options,
             shared,
@@ -178,13 +178,13 @@ impl Writer {
         if self.mark_is_due() {
             return look.min(self.options.mark_after);
         }
-        if self.reserve.held() { look } else { look.min(RETRY) }
+        if self.reserve.held() { look } else { look.min(DISK_FULL_RETRY_DELAY) }
     }
 
     fn take_what_is_there(&self, first: Request) -> Vec<Request> {
         let mut bytes = first.bytes();
         let mut batch = vec![first];
-        while bytes < BATCH_BYTES
+        while bytes < MAX_BATCH_BYTES
             && let Ok(request) = self.queue.try_recv()
         {
             bytes += request.bytes();
@@ -260,7 +260,7 @@ impl Writer {
         for Record { id, tag, data } in &records {
             self.make_room()?;
             let offset = self.encode(Frame { synced: self.synced, kind: Kind::Entry, tag: *tag, id: *id, data });
-            places.push((id.index, Place { segment: self.current.file.number, offset: offset as u32 }));
+            places.push((id.index, FramePosition { segment: self.current.file.number, offset: offset as u32 }));
             self.current.max_index = self.current.max_index.max(Some(id.index));
             if self.disk.last.is_none() {
                 self.disk.first = id.index;
@@ -364,7 +364,7 @@ impl Writer {
             // A thread makes it, and no seed controls its pace.
             return false;
         }
-        let pace_allows = self.current_since.elapsed().as_secs_f64() * SPARE_PACE as f64;
+        let pace_allows = self.current_since.elapsed().as_secs_f64() * MAX_GROWTH_RATE_FOR_SPARE as f64;
         self.reserve.held()
             && self.current.len >= self.options.segment_bytes / 4
             && self.current.len as f64 <= pace_allows
@@ -392,11 +392,11 @@ impl Writer {
     }
 
     fn note_durable(&self) {
-        self.witness.note(self.durable());
+        self.witness.record(self.durable());
     }
 
-    fn durable(&self) -> Known {
-        Known { segment: self.current.file.number, offset: self.synced }
+    fn durable(&self) -> DurableOffset {
+        DurableOffset { segment: self.current.file.number, offset: self.synced }
     }
 
     fn roll(&mut self) -> Result<(), LogError> {
@@ -408,7 +408,7 @@ impl Writer {
         self.synced = next.len;
         #[cfg(feature = "simulated")]
         {
-            self.at_risk = super::cut::AtRisk::behind(next.len);
+            self.at_risk = super::cut::UnsyncedBytes::behind(next.len);
         }
         let full = std::mem::replace(&mut self.current, next);
         self.current_since = Instant::now();
@@ -466,13 +466,13 @@ impl Writer {
         self.shared.disk_full(true);
         if self.reserve.give_up() | self.spare.give_up() {
             tracing::warn!(path = %self.dir.path.display(), "the disk is full; the log's reserve is given up to finish its work");
-            self.next_reserve_try = Instant::now() + RETRY;
+            self.next_reserve_try = Instant::now() + DISK_FULL_RETRY_DELAY;
             return Ok(());
         }
         if self.shared.give_up_waiting.load(Ordering::Acquire) {
             return Err(LogError::Full { path: self.current.file.path.clone() });
         }
-        std::thread::sleep(RETRY);
+        std::thread::sleep(DISK_FULL_RETRY_DELAY);
         Ok(())
     }
 
@@ -487,7 +487,7 @@ impl Writer {
         let taken = take(&mut self.reserve);
         // Any other error, such as that of a limit on the size of files, says nothing of the disk.
         let is_short = taken.as_ref().is_err_and(is_full);
-        self.next_reserve_try = Instant::now() + if is_short { RETRY } else { self.options.look_every };
+        self.next_reserve_try = Instant::now() + if is_short { DISK_FULL_RETRY_DELAY } else { self.options.look_every };
         if let Err(error) = &taken {
             tracing::debug!(%error, "the log's reserve can't be taken");
         }

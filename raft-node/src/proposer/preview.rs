@@ -12,12 +12,12 @@ use statemachine::{Command, State};
 use tokio::sync::oneshot;
 
 /// The longest time for which an entry waits for a plan.
-const WAIT: Duration = Duration::from_millis(2);
+const PLAN_TIMEOUT: Duration = Duration::from_millis(2);
 /// Most commands and bytes of an entry that is shown: the leader applies it twice.
-const COMMANDS: usize = 16;
-const BYTES: usize = 16 << 10;
+const MAX_COMMANDS: usize = 16;
+const MAX_BYTES: usize = 16 << 10;
 
-/// An entry that waits until another command comes, until this is dropped, or for `WAIT`.
+/// An entry that waits until another command comes, until this is dropped, or for `PLAN_TIMEOUT`.
 pub struct Preview {
     entry: Vec<u8>,
     _holds: oneshot::Sender<()>,
@@ -55,14 +55,14 @@ impl Reader {
 
     /// Shows an entry of so many commands and bytes, if a reader waits. Returns when the entry is to wait no longer.
     pub async fn show(&self, (commands, bytes): (usize, usize), entry: impl FnOnce() -> Vec<u8>) {
-        if commands > COMMANDS || bytes > BYTES {
+        if commands > MAX_COMMANDS || bytes > MAX_BYTES {
             return;
         }
         let reader = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(reader) = reader.filter(|reader| !reader.is_closed()) else { return };
         let (holds, held) = oneshot::channel();
         if reader.send(Preview { entry: entry(), _holds: holds }).is_ok() {
-            let _ = tokio::time::timeout(WAIT, held).await;
+            let _ = tokio::time::timeout(PLAN_TIMEOUT, held).await;
         }
     }
 }

@@ -17,65 +17,65 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use super::Raft;
-use super::book::{Found, Verdict, judge, names_a_place};
+use super::book::{ProbeResult, Verdict, evaluate_claim, names_a_place};
 use super::machine::Shared;
 use super::pool::Pool;
-use super::shut::Ports;
+use super::shut::PortProbes;
 use super::types::{Peer, StoredMembership};
-use crate::clocks::Clocks;
-use crate::identity::{Home, IdentityError};
-use crate::options::{StartError, removed, twice};
+use crate::clocks::PeerClocks;
+use crate::identity::{DataDir, IdentityError};
+use crate::options::{StartError, removed, duplicate_replica};
 use crate::peers;
 use crate::runtime::blocking;
 
 /// Time between introductions once every member has answered.
-const REMIND: Duration = Duration::from_secs(2);
+const INTRODUCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time between introductions while a member does not answer.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Shortest time between two rounds of introductions.
-const PAUSE: Duration = Duration::from_millis(100);
+const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// An address that neither answers nor refuses the connection is asked for this long before it counts as empty.
-const SILENT: Duration = Duration::from_secs(2);
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long no other replica answers before the log says so.
-const LONELY: Duration = Duration::from_secs(5);
+const ISOLATION_WARNING_DELAY: Duration = Duration::from_secs(5);
 /// Time until the log says so again.
-const SAY_AGAIN: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a removed replica keeps running, so that the client that asked it to remove itself gets the answer.
-const FAREWELL: Duration = Duration::from_secs(1);
+const REMOVAL_EXIT_DELAY: Duration = Duration::from_secs(1);
 /// The file that says that the replica of this directory was removed, and when.
 const REMOVED: &str = "removed";
 
 /// Whether the replica of this directory was removed from its group.
-pub fn was_removed(home: &Home) -> bool {
+pub fn was_removed(home: &DataDir) -> bool {
     home.dir().join(REMOVED).exists()
 }
 
-fn note_removed(home: &Home, at: u64) -> Result<(), IdentityError> {
+fn note_removed(home: &DataDir, at: u64) -> Result<(), IdentityError> {
     home.replace(REMOVED, format!("by the change of the membership at index {at}\n").as_bytes())
 }
 
 /// Notes that another group has continued from this directory: this replica must not run beside that group.
-pub fn note_replaced(home: &Home, by: &Path) -> Result<(), IdentityError> {
+pub fn note_replaced(home: &DataDir, by: &Path) -> Result<(), IdentityError> {
     home.replace(REMOVED, format!("a new group went on from this directory: {}\n", by.display()).as_bytes())
 }
 
 /// Finds out what answers for replica `id` at an address.
-pub async fn find(pool: &Pool, id: u64, addr: &str) -> Found {
-    let patience = Instant::now() + SILENT;
+pub async fn probe(pool: &Pool, id: u64, addr: &str) -> ProbeResult {
+    let patience = Instant::now() + PROBE_TIMEOUT;
     loop {
         let status = match pool.identify(id, addr).await {
-            Ok(identity) => return Found::Replica(identity.process),
+            Ok(identity) => return ProbeResult::Replica(identity.process),
             Err(status) => status,
         };
         match status.code() {
-            Code::FailedPrecondition | Code::InvalidArgument => return Found::Nothing,
+            Code::FailedPrecondition | Code::InvalidArgument => return ProbeResult::Nothing,
             Code::Unimplemented => {
                 let there = pool.is_at(id, addr).await.unwrap_or_default();
-                return if there { Found::Replica(0) } else { Found::Nothing };
+                return if there { ProbeResult::Replica(0) } else { ProbeResult::Nothing };
             }
-            _ if is_refused(&status) || Instant::now() >= patience => return Found::Nothing,
-            _ => tokio::time::sleep(ASK_AGAIN).await,
+            _ if is_refused(&status) || Instant::now() >= patience => return ProbeResult::Nothing,
+            _ => tokio::time::sleep(PROBE_RETRY_DELAY).await,
         }
     }
 }
@@ -93,14 +93,14 @@ fn is_refused(status: &Status) -> bool {
 }
 
 /// Refuses to start this replica if its id runs at the address that the group knew last.
-pub async fn ensure_alone(pool: &Pool, home: &Home) -> Result<(), StartError> {
-    let noted = peers::noted(home).remove(&pool.me());
+pub async fn ensure_alone(pool: &Pool, home: &DataDir) -> Result<(), StartError> {
+    let noted = peers::load_members(home).remove(&pool.me());
     let Some(Peer { peer_addr, .. }) = noted.filter(|noted| noted.peer_addr != pool.own().peer_addr) else {
         return Ok(());
     };
-    match find(pool, pool.me(), &peer_addr).await {
-        Found::Nothing => Ok(()),
-        Found::Replica(_) => {
+    match probe(pool, pool.me(), &peer_addr).await {
+        ProbeResult::Nothing => Ok(()),
+        ProbeResult::Replica(_) => {
             Err(StartError::Twice { replica: pool.me(), there: peer_addr, here: pool.own().peer_addr })
         }
     }
@@ -108,30 +108,30 @@ pub async fn ensure_alone(pool: &Pool, home: &Home) -> Result<(), StartError> {
 
 /// This replica's knowledge of the other members. Clones share it.
 #[derive(Clone)]
-pub struct Acquaintance {
+pub struct PeerDiscovery {
     pool: Pool,
     raft: Raft,
-    clocks: Clocks,
+    clocks: PeerClocks,
     /// Whether the group's membership names this replica, or once did.
     member: Arc<AtomicBool>,
     /// The last other process that called with this replica's id.
     twin: Arc<AtomicU64>,
-    ports: Ports,
+    ports: PortProbes,
     /// Whether all others that answer find this replica's port for clients closed.
     shut: watch::Sender<bool>,
 }
 
-impl Acquaintance {
+impl PeerDiscovery {
     pub fn new(pool: Pool, raft: Raft, member: bool) -> Self {
         let members = members_of(&raft.metrics().borrow_watched().membership_config);
-        pool.with_book(|book| book.note(&members));
+        pool.with_book(|book| book.update_membership(&members));
         Self {
             pool,
             raft,
-            clocks: Clocks::default(),
+            clocks: PeerClocks::default(),
             member: Arc::new(AtomicBool::new(member)),
             twin: Arc::default(),
-            ports: Ports::default(),
+            ports: PortProbes::default(),
             shut: watch::Sender::new(false),
         }
     }
@@ -141,7 +141,7 @@ impl Acquaintance {
     }
 
     /// The others' wall clocks, as their introductions report them.
-    pub fn clocks(&self) -> &Clocks {
+    pub fn clocks(&self) -> &PeerClocks {
         &self.clocks
     }
 
@@ -172,7 +172,7 @@ impl Acquaintance {
 
     /// Checks a replica's claim to be at an address. `process` is `None` if the claim does not come from the replica
     /// itself: then the process found at the claimed address counts.
-    pub async fn meet(&self, id: u64, process: Option<u64>, claimed: &Peer) -> IntroductionReply {
+    pub async fn verify_address(&self, id: u64, process: Option<u64>, claimed: &Peer) -> IntroductionReply {
         let Some(noted) = self.pool.with_book(|book| book.peer(id).cloned()) else {
             return IntroductionReply { not_member_at: self.lacks(id).unwrap_or_default(), ..Default::default() };
         };
@@ -181,10 +181,10 @@ impl Acquaintance {
         }
         let (at_noted, at_claimed) = self.look(id, &noted, claimed).await;
         let process = process.unwrap_or(match at_claimed {
-            Found::Replica(process) => process,
-            Found::Nothing => 0,
+            ProbeResult::Replica(process) => process,
+            ProbeResult::Nothing => 0,
         });
-        let verdict = judge(at_noted, at_claimed, process);
+        let verdict = evaluate_claim(at_noted, at_claimed, process);
         if verdict == Verdict::Taken {
             tracing::error!(
                 replica = id,
@@ -197,16 +197,16 @@ impl Acquaintance {
         if verdict == Verdict::Moves && noted != *claimed {
             tracing::info!(replica = id, from = noted.peer_addr, to = claimed.peer_addr, "a replica has moved");
             self.pool.with_book(|book| book.moved(id, claimed.clone()));
-            self.pool.strangers().notify_one();
+            self.pool.discovery_needed().notify_one();
         }
-        self.pool.with_book(|book| book.heard(id, process));
+        self.pool.with_book(|book| book.record_process(id, process));
         IntroductionReply { reached: verdict == Verdict::Moves, ..Default::default() }
     }
 
-    /// Like [`Acquaintance::meet`], for a member that others report at another address than the known one.
+    /// Like [`PeerDiscovery::verify_address`], for a member that others report at another address than the known one.
     pub async fn meet_elsewhere(&self, id: u64, claimed: &Peer) -> IntroductionReply {
         let is_new = self.pool.with_book(|book| book.peer(id).is_some_and(|known| known != claimed));
-        if is_new { self.meet(id, None, claimed).await } else { IntroductionReply::default() }
+        if is_new { self.verify_address(id, None, claimed).await } else { IntroductionReply::default() }
     }
 
     /// Whether a replica that wants to join was a member before. One that does not answer counts as new: it can catch
@@ -217,7 +217,7 @@ impl Acquaintance {
 
     /// Members at other addresses than the membership says, so that others look for them there.
     pub fn moved(&self) -> Vec<Introduction> {
-        let news = self.pool.with_book(|book| book.news()).into_iter();
+        let news = self.pool.with_book(|book| book.changed_addresses()).into_iter();
         let told =
             |(replica_id, Peer { peer_addr, api_addr })| Introduction { replica_id, process: 0, peer_addr, api_addr };
         news.map(told).collect()
@@ -230,27 +230,27 @@ impl Acquaintance {
         for id in lost {
             let told = told.iter().flat_map(|reply| &reply.moved).filter(|moved| moved.replica_id == *id);
             let told = told.map(|at| Peer { peer_addr: at.peer_addr.clone(), api_addr: at.api_addr.clone() });
-            let places = self.pool.with_book(|book| book.elsewhere(*id, told));
+            let places = self.pool.with_book(|book| book.fallback_addresses(*id, told));
             looks.extend(places.into_iter().filter(|at| at.peer_addr != own).map(|at| (*id, at)));
         }
         let look = |(id, at): (u64, Peer)| async move {
             if let Ok(found) = self.pool.identify(id, &at.peer_addr).await {
-                self.meet(id, Some(found.process), &at).await;
+                self.verify_address(id, Some(found.process), &at).await;
             }
         };
         futures::future::join_all(looks.into_iter().map(look)).await;
     }
 
     /// Finds out what answers at the replica's known address, and at the one that it claims.
-    async fn look(&self, id: u64, noted: &Peer, claimed: &Peer) -> (Found, Found) {
-        let at_noted = find(&self.pool, id, &noted.peer_addr);
+    async fn look(&self, id: u64, noted: &Peer, claimed: &Peer) -> (ProbeResult, ProbeResult) {
+        let at_noted = probe(&self.pool, id, &noted.peer_addr);
         if noted.peer_addr == claimed.peer_addr {
             let found = at_noted.await;
             return (found, found);
         }
         let at_claimed = async {
             let named = names_a_place(&claimed.peer_addr) && names_a_place(&claimed.api_addr);
-            if named { find(&self.pool, id, &claimed.peer_addr).await } else { Found::Nothing }
+            if named { probe(&self.pool, id, &claimed.peer_addr).await } else { ProbeResult::Nothing }
         };
         tokio::join!(at_noted, at_claimed)
     }
@@ -267,7 +267,7 @@ impl Acquaintance {
     async fn introduce(&self, to: u64) -> Result<IntroductionReply, Status> {
         match self.pool.introduce(to).await {
             Ok(reply) => {
-                self.clocks.hear(to, reply.wall_unix_ms);
+                self.clocks.record(to, reply.wall_unix_ms);
                 Ok(reply)
             }
             // The program there is older than introductions, and has nothing to report.
@@ -277,9 +277,9 @@ impl Acquaintance {
     }
 
     /// Introduces this replica to the others again and again, and follows the membership. Returns why this must end.
-    pub async fn keep_up(self) -> Farewell {
+    pub async fn keep_up(self) -> StopReason {
         let mut changes = self.raft.server_metrics();
-        let mut lonely = Lonely::default();
+        let mut lonely = IsolationWarning::default();
         loop {
             let (committed, newest) = {
                 let metrics = changes.borrow_and_update();
@@ -289,13 +289,13 @@ impl Acquaintance {
                 if lonely.is_due(true, Instant::now()) {
                     tell_unreached(&self.pool.own().peer_addr);
                 }
-                if let Ok(Err(_)) = tokio::time::timeout(LONELY, changes.changed()).await {
-                    return Farewell::Stopped;
+                if let Ok(Err(_)) = tokio::time::timeout(ISOLATION_WARNING_DELAY, changes.changed()).await {
+                    return StopReason::Stopped;
                 }
                 continue;
             }
             let members = members_of(&newest);
-            self.pool.with_book(|book| book.note(&members));
+            self.pool.with_book(|book| book.update_membership(&members));
             if names(&committed, self.pool.me()) {
                 self.member.store(true, Ordering::Relaxed);
             }
@@ -314,13 +314,13 @@ impl Acquaintance {
                 tell_lonely(&members, refused);
             }
             if let Some(taken) = replies.iter().find(|reply| !reply.taken_at.is_empty()) {
-                return Farewell::Twice { there: taken.taken_at.clone() };
+                return StopReason::Twice { there: taken.taken_at.clone() };
             }
             let told = replies.iter().map(|reply| reply.not_member_at).max().unwrap_or_default();
             if self.member.load(Ordering::Relaxed)
                 && let Some(at) = removed_at(&committed, &newest, self.pool.me(), told)
             {
-                return Farewell::Removed { at };
+                return StopReason::Removed { at };
             }
             self.seek(&lost, &replies).await;
             let own = self.pool.own();
@@ -328,11 +328,11 @@ impl Acquaintance {
             if alone || replies.iter().any(|reply| reply.reached) {
                 self.pool.with_book(|book| book.moved(self.pool.me(), own.clone()));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(MIN_ROUND_INTERVAL).await;
             tokio::select! {
-                changed = changes.changed() => if changed.is_err() { return Farewell::Stopped },
-                () = self.pool.strangers().notified() => {}
-                () = tokio::time::sleep(if lost.is_empty() { REMIND } else { RETRY }) => {}
+                changed = changes.changed() => if changed.is_err() { return StopReason::Stopped },
+                () = self.pool.discovery_needed().notified() => {}
+                () = tokio::time::sleep(if lost.is_empty() { INTRODUCE_INTERVAL } else { RETRY_INTERVAL }) => {}
             }
         }
     }
@@ -364,19 +364,19 @@ fn tell_lonely(members: &BTreeMap<u64, Peer>, refused: bool) {
 
 /// Decides when to log that no other replica answers.
 #[derive(Default)]
-struct Lonely {
+struct IsolationWarning {
     next: Option<Instant>,
 }
 
-impl Lonely {
+impl IsolationWarning {
     fn is_due(&mut self, is_lonely: bool, now: Instant) -> bool {
         let due = is_lonely && self.next.is_some_and(|next| now >= next);
         if !is_lonely {
             self.next = None;
         } else if due {
-            self.next = Some(now + SAY_AGAIN);
+            self.next = Some(now + LOG_INTERVAL);
         } else if self.next.is_none() {
-            self.next = Some(now + LONELY);
+            self.next = Some(now + ISOLATION_WARNING_DELAY);
         }
         due
     }
@@ -384,7 +384,7 @@ impl Lonely {
 
 /// Why a replica stops introducing itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Farewell {
+pub enum StopReason {
     /// Another process has its id.
     Twice { there: String },
     /// The membership change at this index removed it.
@@ -394,22 +394,22 @@ pub enum Farewell {
 }
 
 /// Keeps up the introductions, and stops the replica when the others say that it must go.
-pub async fn take_part(acquaintance: Acquaintance, home: Arc<Home>, shared: Arc<Shared>) {
+pub async fn take_part(acquaintance: PeerDiscovery, home: Arc<DataDir>, shared: Arc<Shared>) {
     let pool = acquaintance.pool.clone();
     match acquaintance.keep_up().await {
-        Farewell::Stopped => {}
-        Farewell::Twice { there } => {
+        StopReason::Stopped => {}
+        StopReason::Twice { there } => {
             // So that the log of the other process names this one's address, too.
             let _ = pool.identify(pool.me(), &there).await;
-            shared.fail(twice(pool.me(), &there, &pool.own().peer_addr));
+            shared.fail(duplicate_replica(pool.me(), &there, &pool.own().peer_addr));
         }
-        Farewell::Removed { at } => {
+        StopReason::Removed { at } => {
             let noted = blocking(move || note_removed(&home, at)).await;
             let noted = noted.map_err(|err| err.to_string()).and_then(|noted| noted.map_err(|err| err.to_string()));
             if let Err(what) = noted {
                 tracing::error!(what, "that this replica was removed could not be noted");
             }
-            tokio::time::sleep(FAREWELL).await;
+            tokio::time::sleep(REMOVAL_EXIT_DELAY).await;
             shared.fail(removed(pool.me()));
         }
     }

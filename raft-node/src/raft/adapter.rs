@@ -10,19 +10,19 @@ use statemachine::State;
 
 use super::build::{Builder, meta};
 use super::machine::{Shared, payload_len, position};
-use super::made::Made;
-use super::mend::MenderOf;
+use super::made::SubmittedJob;
+use super::mend::RepairerSlot;
 use super::types::{LogId, Snapshot, SnapshotFiles, SnapshotMeta, StoredMembership, TypeConfig};
 use super::wire;
 use crate::runtime::blocking;
 
 pub struct StateMachine {
     shared: Arc<Shared>,
-    mender: MenderOf,
+    mender: RepairerSlot,
 }
 
 impl StateMachine {
-    pub fn new(shared: Arc<Shared>, mender: MenderOf) -> Self {
+    pub fn new(shared: Arc<Shared>, mender: RepairerSlot) -> Self {
         Self { shared, mender }
     }
 }
@@ -46,7 +46,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let mut reply = self.shared.apply(&entry).inspect_err(|err| self.shared.fail(err.to_string()))?;
             bytes += payload_len(&entry) as u64;
             if let Some(responder) = responder {
-                reply.made = self.shared.look(|state| Made::by(state, &reply.outcomes));
+                reply.made = self.shared.with_state(|state| SubmittedJob::from_outcomes(state, &reply.outcomes));
                 responder.send(reply);
             }
         }

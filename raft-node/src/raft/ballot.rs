@@ -2,7 +2,7 @@
 //! a fixed time that suits fast disks, and then begins the next term: where a sync takes 60 ms, no election would ever end.
 //!
 //! So the answer to a request for a vote may take long ([`Runtime`]), and a replica that was slow to save a vote neither begins
-//! nor supports another election for twice that time ([`Ballot`]). With fast disks neither has any effect.
+//! nor supports another election for twice that time ([`ElectionPacer`]). With fast disks neither has any effect.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -12,24 +12,24 @@ use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
 
 use super::pool::locked;
-use super::settings::ELECTION_MIN_MS;
+use super::settings::MIN_ELECTION_TIMEOUT_MS;
 
 /// How long a voter may take, and the longest pause between two elections.
-pub const VOTE: Duration = Duration::from_secs(8);
+pub const VOTE_TIMEOUT: Duration = Duration::from_secs(8);
 /// A vote that is saved within this time causes no pause.
-const FAST: Duration = Duration::from_millis(25);
+const FAST_SYNC_THRESHOLD: Duration = Duration::from_millis(25);
 /// From this time on the log tells of it.
-const TOLD: Duration = Duration::from_millis(250);
+const SLOW_SYNC_LOG_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Whether an election may still be under way in which this replica takes part. Clones share that.
 #[derive(Clone, Default)]
-pub struct Ballot(Arc<Mutex<Option<Instant>>>);
+pub struct ElectionPacer(Arc<Mutex<Option<Instant>>>);
 
-impl Ballot {
+impl ElectionPacer {
     /// Notes how long the saving of a vote took.
     pub fn saved(&self, took: Duration) {
-        *locked(&self.0) = (took > FAST).then(|| Instant::now() + (took * 2).min(VOTE));
-        if took > TOLD {
+        *locked(&self.0) = (took > FAST_SYNC_THRESHOLD).then(|| Instant::now() + (took * 2).min(VOTE_TIMEOUT));
+        if took > SLOW_SYNC_LOG_THRESHOLD {
             tracing::warn!(
                 ms = took.as_millis(),
                 "the disk was slow to save a vote: elections and all changes take longer"
@@ -61,7 +61,7 @@ impl AsyncRuntime for Runtime {
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(limit: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(if limit == Duration::from_millis(ELECTION_MIN_MS) { VOTE } else { limit }, future)
+        TokioRuntime::timeout(if limit == Duration::from_millis(MIN_ELECTION_TIMEOUT_MS) { VOTE_TIMEOUT } else { limit }, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {

@@ -4,7 +4,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::Instant;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Order {
+pub(super) enum FlushCommand {
     #[default]
     Run,
     /// Enough has changed: cut before the interval is over.
@@ -16,23 +16,23 @@ pub(super) enum Order {
 }
 
 #[derive(Default)]
-pub struct Bell {
-    order: Mutex<Order>,
+pub struct FlushSignal {
+    order: Mutex<FlushCommand>,
     rung: Condvar,
 }
 
-impl Bell {
+impl FlushSignal {
     /// Whether the replica is stopping.
-    pub fn ends(&self) -> bool {
-        matches!(self.order(), Order::Finish | Order::Abort)
+    pub fn is_stopping(&self) -> bool {
+        matches!(self.order(), FlushCommand::Finish | FlushCommand::Abort)
     }
 
     /// Called by apply when enough has changed for a cut.
     pub fn cut_now(&self) {
-        self.tell(Order::CutNow, |now| now == Order::Run);
+        self.send(FlushCommand::CutNow, |now| now == FlushCommand::Run);
     }
 
-    pub(super) fn tell(&self, order: Order, instead_of: impl Fn(Order) -> bool) {
+    pub(super) fn send(&self, order: FlushCommand, instead_of: impl Fn(FlushCommand) -> bool) {
         let mut now = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         if instead_of(*now) {
             *now = order;
@@ -40,19 +40,19 @@ impl Bell {
         }
     }
 
-    pub(super) fn order(&self) -> Order {
+    pub(super) fn order(&self) -> FlushCommand {
         *self.order.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for an order, or until `deadline`. An order to [`Order::CutNow`] is used up by this.
-    pub(super) fn wait(&self, deadline: Instant) -> Order {
+    /// Waits for an order, or until `deadline`. An order to [`FlushCommand::CutNow`] is used up by this.
+    pub(super) fn wait(&self, deadline: Instant) -> FlushCommand {
         let mut now = self.order.lock().unwrap_or_else(PoisonError::into_inner);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            if *now != Order::Run || left.is_zero() {
+            if *now != FlushCommand::Run || left.is_zero() {
                 let taken = *now;
-                if taken == Order::CutNow {
-                    *now = Order::Run;
+                if taken == FlushCommand::CutNow {
+                    *now = FlushCommand::Run;
                 }
                 return taken;
             }

@@ -11,7 +11,7 @@ use super::types::Peer;
 
 /// What answers at an address where a replica is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum ProbeResult {
     /// That replica, and its process; 0: its program is too old to tell.
     Replica(u64),
     /// Another replica, or none.
@@ -30,10 +30,10 @@ pub enum Verdict {
 }
 
 /// Judges a claim of `process` to be a replica, by what answers at that replica's known address and at the claimed one.
-pub fn judge(at_noted: Found, at_claimed: Found, process: u64) -> Verdict {
+pub fn evaluate_claim(at_noted: ProbeResult, at_claimed: ProbeResult, process: u64) -> Verdict {
     match (at_noted, at_claimed) {
-        (Found::Replica(other), _) if other != process => Verdict::Taken,
-        (_, Found::Replica(there)) if there == process => Verdict::Moves,
+        (ProbeResult::Replica(other), _) if other != process => Verdict::Taken,
+        (_, ProbeResult::Replica(there)) if there == process => Verdict::Moves,
         _ => Verdict::Stays,
     }
 }
@@ -44,7 +44,7 @@ pub fn names_a_place(addr: &str) -> bool {
 }
 
 #[derive(Clone, Debug)]
-struct Known {
+struct PeerEntry {
     /// Its addresses in the membership.
     noted: Peer,
     /// Where it was found since, if that differs.
@@ -55,15 +55,15 @@ struct Known {
 
 /// The replicas of the group, this one included.
 #[derive(Clone, Debug, Default)]
-pub struct Book(BTreeMap<u64, Known>);
+pub struct AddressBook(BTreeMap<u64, PeerEntry>);
 
-impl Book {
+impl AddressBook {
     /// Takes over a membership. An address that has changed there is newer than one that was found before.
-    pub fn note(&mut self, members: &BTreeMap<u64, Peer>) {
+    pub fn update_membership(&mut self, members: &BTreeMap<u64, Peer>) {
         self.0.retain(|id, _| members.contains_key(id));
         for (id, peer) in members {
             let known = self.0.entry(*id);
-            let known = known.or_insert_with(|| Known { noted: peer.clone(), moved: None, process: None });
+            let known = known.or_insert_with(|| PeerEntry { noted: peer.clone(), moved: None, process: None });
             if known.noted != *peer {
                 known.noted = peer.clone();
                 known.moved = None;
@@ -88,7 +88,7 @@ impl Book {
     }
 
     /// Notes a member's process.
-    pub fn heard(&mut self, id: u64, process: u64) {
+    pub fn record_process(&mut self, id: u64, process: u64) {
         if let Some(known) = self.0.get_mut(&id) {
             known.process = Some(process);
         }
@@ -100,13 +100,13 @@ impl Book {
     }
 
     /// Members at other addresses than the membership says, for the leader to correct it.
-    pub fn news(&self) -> BTreeMap<u64, Peer> {
+    pub fn changed_addresses(&self) -> BTreeMap<u64, Peer> {
         self.0.iter().filter_map(|(id, known)| Some((*id, known.moved.clone()?))).collect()
     }
 
     /// Addresses to try for a member that does not answer at its known one: where others found it, and where any member
     /// was, since the network may have shuffled its addresses.
-    pub fn elsewhere(&self, id: u64, told: impl IntoIterator<Item = Peer>) -> Vec<Peer> {
+    pub fn fallback_addresses(&self, id: u64, told: impl IntoIterator<Item = Peer>) -> Vec<Peer> {
         let Some(known) = self.peer(id) else { return Vec::new() };
         let noted = self.0.values().map(|known| known.noted.clone());
         let mut places: Vec<Peer> = Vec::new();
@@ -136,50 +136,50 @@ mod tests {
 
     #[test]
     fn a_replica_moves_once_no_other_process_answers_in_its_name() {
-        let (mine, other) = (Found::Replica(7), Found::Replica(8));
-        assert_eq!(judge(Found::Nothing, mine, 7), Verdict::Moves);
-        assert_eq!(judge(mine, mine, 7), Verdict::Moves, "one process at two addresses");
-        assert_eq!(judge(other, mine, 7), Verdict::Taken, "a copy beside its original");
-        assert_eq!(judge(Found::Replica(0), mine, 7), Verdict::Taken, "... of an older program");
-        assert_eq!(judge(Found::Nothing, Found::Nothing, 7), Verdict::Stays, "it can't be reached where it says");
-        assert_eq!(judge(Found::Nothing, other, 7), Verdict::Stays, "another one is there");
-        assert_eq!(judge(mine, Found::Nothing, 7), Verdict::Stays);
+        let (mine, other) = (ProbeResult::Replica(7), ProbeResult::Replica(8));
+        assert_eq!(evaluate_claim(ProbeResult::Nothing, mine, 7), Verdict::Moves);
+        assert_eq!(evaluate_claim(mine, mine, 7), Verdict::Moves, "one process at two addresses");
+        assert_eq!(evaluate_claim(other, mine, 7), Verdict::Taken, "a copy beside its original");
+        assert_eq!(evaluate_claim(ProbeResult::Replica(0), mine, 7), Verdict::Taken, "... of an older program");
+        assert_eq!(evaluate_claim(ProbeResult::Nothing, ProbeResult::Nothing, 7), Verdict::Stays, "it can't be reached where it says");
+        assert_eq!(evaluate_claim(ProbeResult::Nothing, other, 7), Verdict::Stays, "another one is there");
+        assert_eq!(evaluate_claim(mine, ProbeResult::Nothing, 7), Verdict::Stays);
     }
 
     #[test]
     fn the_newest_word_on_a_place_counts() {
-        let mut book = Book::default();
-        book.note(&BTreeMap::from([(1, peer("a")), (2, peer("b"))]));
+        let mut book = AddressBook::default();
+        book.update_membership(&BTreeMap::from([(1, peer("a")), (2, peer("b"))]));
         book.moved(2, peer("c"));
         assert_eq!(book.peer(2), Some(&peer("c")));
-        assert_eq!(book.news(), BTreeMap::from([(2, peer("c"))]));
-        book.note(&BTreeMap::from([(1, peer("a")), (2, peer("b"))]));
+        assert_eq!(book.changed_addresses(), BTreeMap::from([(2, peer("c"))]));
+        book.update_membership(&BTreeMap::from([(1, peer("a")), (2, peer("b"))]));
         assert_eq!(book.peer(2), Some(&peer("c")), "the membership said nothing new");
-        book.note(&BTreeMap::from([(1, peer("a")), (2, peer("d"))]));
-        assert_eq!((book.peer(2), book.news().len()), (Some(&peer("d")), 0));
-        book.note(&BTreeMap::from([(1, peer("a"))]));
+        book.update_membership(&BTreeMap::from([(1, peer("a")), (2, peer("d"))]));
+        assert_eq!((book.peer(2), book.changed_addresses().len()), (Some(&peer("d")), 0));
+        book.update_membership(&BTreeMap::from([(1, peer("a"))]));
         assert_eq!(book.peer(2), None);
     }
 
     #[test]
     fn a_lost_member_is_looked_for_where_any_was() {
-        let mut book = Book::default();
-        book.note(&BTreeMap::from([(1, peer("a")), (2, peer("b")), (3, peer("c"))]));
-        assert_eq!(book.elsewhere(3, []), [peer("a"), peer("b")], "two may have changed places");
-        assert_eq!(book.elsewhere(3, [peer("d"), peer("a"), peer("c")]), [peer("d"), peer("a"), peer("b")]);
+        let mut book = AddressBook::default();
+        book.update_membership(&BTreeMap::from([(1, peer("a")), (2, peer("b")), (3, peer("c"))]));
+        assert_eq!(book.fallback_addresses(3, []), [peer("a"), peer("b")], "two may have changed places");
+        assert_eq!(book.fallback_addresses(3, [peer("d"), peer("a"), peer("c")]), [peer("d"), peer("a"), peer("b")]);
         book.moved(3, peer("d"));
-        assert_eq!(book.elsewhere(3, []), [peer("a"), peer("b"), peer("c")], "it may have gone back");
-        assert_eq!(book.elsewhere(4, [peer("d")]), []);
+        assert_eq!(book.fallback_addresses(3, []), [peer("a"), peer("b"), peer("c")], "it may have gone back");
+        assert_eq!(book.fallback_addresses(4, [peer("d")]), []);
     }
 
     #[test]
     fn a_caller_is_known_by_its_place_or_its_process() {
-        let mut book = Book::default();
+        let mut book = AddressBook::default();
         assert!(book.knows(2, 5, "elsewhere:1"), "no member yet");
-        book.note(&BTreeMap::from([(2, peer("b"))]));
+        book.update_membership(&BTreeMap::from([(2, peer("b"))]));
         assert!(book.knows(2, 5, "b:7400"));
         assert!(!book.knows(2, 5, "c:7400"));
-        book.heard(2, 5);
+        book.record_process(2, 5);
         assert!(book.knows(2, 5, "c:7400"));
         assert!(!book.knows(2, 6, "c:7400"));
     }

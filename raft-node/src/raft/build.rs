@@ -10,22 +10,22 @@ use openraft::storage::RaftSnapshotBuilder;
 use statemachine::storage::snapshot::Manifest;
 
 use super::machine::Shared;
-use super::mend::MenderOf;
+use super::mend::RepairerSlot;
 use super::types::{Snapshot, SnapshotFiles, SnapshotMeta, TypeConfig, log_id};
 use super::wire;
 use crate::runtime::blocking;
 
 /// Time between tries while damaged history has no copy.
-const RETRY: Duration = Duration::from_secs(10);
+const REPAIR_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Writes a snapshot of the state at the moment when the writing begins.
 pub struct Builder {
     shared: Arc<Shared>,
-    mender: MenderOf,
+    mender: RepairerSlot,
 }
 
 impl Builder {
-    pub fn new(shared: Arc<Shared>, mender: MenderOf) -> Self {
+    pub fn new(shared: Arc<Shared>, mender: RepairerSlot) -> Self {
         Self { shared, mender }
     }
 }
@@ -43,9 +43,9 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             };
             let Some(bucket) = error.damaged_bucket() else { return Err(io::Error::other(error)) };
             tracing::warn!(%error, "a snapshot waits for damaged history");
-            if let Err(why) = self.mender.mend(bucket).await {
+            if let Err(why) = self.mender.repair(bucket).await {
                 tracing::error!(%error, %why, "no snapshot is made, and the log is not shortened, until this history is whole");
-                tokio::time::sleep(RETRY).await;
+                tokio::time::sleep(REPAIR_RETRY_DELAY).await;
             }
         }
     }

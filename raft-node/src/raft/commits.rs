@@ -13,7 +13,7 @@ use super::types::TypeConfig;
 /// follower hear of them without delay.
 const BUSY_BYTES: usize = 2 << 10;
 /// How long the news waits for them.
-const WAIT: Duration = Duration::from_millis(3);
+const MAX_PIGGYBACK_DELAY: Duration = Duration::from_millis(3);
 
 type Append = AppendEntriesRequest<TypeConfig>;
 
@@ -30,7 +30,7 @@ pub(super) fn with_next_entries(appends: impl Stream<Item = Append> + Unpin) -> 
                     append = next;
                 }
             };
-            let _ = tokio::time::timeout(WAIT, replaced).await;
+            let _ = tokio::time::timeout(MAX_PIGGYBACK_DELAY, replaced).await;
         }
         let is_busy = append.entries.iter().map(payload_len).sum::<usize>() >= BUSY_BYTES;
         Some((append, (appends, is_busy)))

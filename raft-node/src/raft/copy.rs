@@ -20,25 +20,25 @@ use openraft::raft::{VoteRequest, VoteResponse};
 pub use self::inquiry::Inquiry;
 use self::inquiry::Peers;
 use super::Raft;
-use super::ballot::VOTE;
+use super::ballot::VOTE_TIMEOUT;
 use super::pool::locked;
 use super::types::{LogId, Peer, TypeConfig};
-use crate::identity::Home;
-use crate::place::{self, Place};
+use crate::identity::DataDir;
+use crate::place::{self, DirOrigin};
 use crate::runtime::blocking;
 
 /// Time between two rounds of questions to the other members.
-const ROUND: Duration = Duration::from_millis(250);
+const INQUIRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a copy that knows no other member waits for the call of one: the group may have grown since it was made.
-const ALONE: Duration = Duration::from_secs(3);
+const PEER_CONTACT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the log names the members that are still silent, and how long these have before the first time. Most
 /// copies have caught up by then, or were refused because their original runs.
-const REMIND: Duration = Duration::from_secs(30);
-const AT_FIRST: Duration = Duration::from_secs(5);
+const LOG_INTERVAL: Duration = Duration::from_secs(30);
+const FIRST_LOG_DELAY: Duration = Duration::from_secs(5);
 
 /// What the replica may have lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum CopyState {
     /// Nothing is lost.
     Sure,
     /// Not every other member has answered yet.
@@ -49,41 +49,41 @@ enum Standing {
     Behind(Option<LogId>),
 }
 
-impl Standing {
+impl CopyState {
     fn allows(self, last: Option<&LogId>) -> bool {
         match self {
-            Standing::Sure => true,
-            Standing::Asking | Standing::Following => false,
-            Standing::Behind(newest) => last >= newest.as_ref(),
+            CopyState::Sure => true,
+            CopyState::Asking | CopyState::Following => false,
+            CopyState::Behind(newest) => last >= newest.as_ref(),
         }
     }
 }
 
 /// Decides whether the replica may follow, vote and lead.
 #[derive(Clone, Debug)]
-pub struct Caution {
-    standing: Arc<Mutex<Standing>>,
+pub struct CopyGuard {
+    standing: Arc<Mutex<CopyState>>,
     /// Replicas that called while this one was asking: the copy may be older than their membership.
     callers: Arc<Mutex<Peers>>,
 }
 
-impl Caution {
+impl CopyGuard {
     /// The caution for a directory: only the replica of a copy begins without the right to follow, vote and lead.
-    pub(crate) fn of(place: Place) -> Self {
-        let standing = if place == Place::Copy { Standing::Asking } else { Standing::Sure };
+    pub(crate) fn for_dir(place: DirOrigin) -> Self {
+        let standing = if place == DirOrigin::Copy { CopyState::Asking } else { CopyState::Sure };
         Self { standing: Arc::new(Mutex::new(standing)), callers: Arc::default() }
     }
 
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> CopyState {
         *locked(&self.standing)
     }
 
-    fn now(&self, standing: Standing) {
+    fn now(&self, standing: CopyState) {
         *locked(&self.standing) = standing;
     }
 
     /// Notes another replica that calls this one as a member of its group.
-    pub fn hear(&self, id: u64, at: Peer) {
+    pub fn record_caller(&self, id: u64, at: Peer) {
         if !self.may_follow() {
             locked(&self.callers).insert(id, at);
         }
@@ -91,12 +91,12 @@ impl Caution {
 
     /// Whether the replica may answer a leader's entries, heartbeats and snapshots.
     pub fn may_follow(&self) -> bool {
-        self.standing() != Standing::Asking
+        self.standing() != CopyState::Asking
     }
 
     /// Whether the replica may take over leadership.
     pub fn may_lead(&self) -> bool {
-        self.standing() == Standing::Sure
+        self.standing() == CopyState::Sure
     }
 
     /// Answers a request for this replica's vote.
@@ -125,48 +125,48 @@ impl Caution {
 }
 
 /// Time between two checks for touched files.
-const TOUCHED: Duration = Duration::from_secs(1);
+const MTIME_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A backup or a change of owner leaves the same traces on the log's files as a copy laid over them. While the replica
 /// runs, it can tell these apart, and notes the result for its next start.
-pub async fn follow_touches(caution: Caution, home: Arc<Home>) {
-    let mut seen = place::Seen::default();
+pub async fn follow_touches(caution: CopyGuard, home: Arc<DataDir>) {
+    let mut seen = place::ObservedMtimes::default();
     loop {
         if caution.may_lead() {
             let (home, mut so_far) = (home.clone(), std::mem::take(&mut seen));
-            let looked = blocking(move || so_far.look(home.dir()).map(|_| so_far)).await;
+            let looked = blocking(move || so_far.refresh(home.dir()).map(|_| so_far)).await;
             match looked.map_err(std::io::Error::other).flatten() {
                 Ok(now) => seen = now,
                 Err(error) => tracing::debug!(%error, "it is not known whether the log's files were touched"),
             }
         }
-        tokio::time::sleep(TOUCHED).await;
+        tokio::time::sleep(MTIME_POLL_INTERVAL).await;
     }
 }
 
 /// Asks the other members until the replica knows what it lacks, and has it. Then it votes and campaigns like any
 /// other.
-pub async fn resolve(caution: Caution, raft: Raft, mut inquiry: Inquiry, home: Arc<Home>) {
+pub async fn resolve(caution: CopyGuard, raft: Raft, mut inquiry: Inquiry, home: Arc<DataDir>) {
     let dir = home.dir().display().to_string();
     let began = Instant::now();
-    let mut due = began + AT_FIRST;
+    let mut due = began + FIRST_LOG_DELAY;
     loop {
         let callers = locked(&caution.callers).clone();
         inquiry.ask_all(callers.clone().into_iter().chain(inquiry.others().unwrap_or_default()).collect()).await;
         // Until then a candidate may still win by a vote that this replica gave and forgot.
-        if caution.standing() == Standing::Asking && began.elapsed() > VOTE && inquiry.adopt_leader().await {
-            caution.now(Standing::Following);
+        if caution.standing() == CopyState::Asking && began.elapsed() > VOTE_TIMEOUT && inquiry.adopt_leader().await {
+            caution.now(CopyState::Following);
         }
         // Without a membership openraft has only begun, or no group has added this replica yet.
         let others = inquiry.others().map(|others| if others.is_empty() { callers } else { others });
-        let Some(others) = others.filter(|others| !others.is_empty() || began.elapsed() > ALONE) else {
-            tokio::time::sleep(ROUND).await;
+        let Some(others) = others.filter(|others| !others.is_empty() || began.elapsed() > PEER_CONTACT_TIMEOUT) else {
+            tokio::time::sleep(INQUIRY_INTERVAL).await;
             continue;
         };
         inquiry.keep_to(&others);
         let silent: BTreeSet<String> = inquiry.silent(others.clone()).into_values().map(|at| at.api_addr).collect();
         if silent.is_empty() && inquiry.adopt_highest().await {
-            caution.now(Standing::Behind(inquiry.newest()));
+            caution.now(CopyState::Behind(inquiry.newest()));
             if others.is_empty() {
                 tracing::warn!(
                     dir,
@@ -188,15 +188,15 @@ pub async fn resolve(caution: Caution, raft: Raft, mut inquiry: Inquiry, home: A
                  a majority without it. Start the silent ones; if they are gone for good, start this one with --accept-copy: what only they \
                  and the lost directory had is lost then"
             );
-            due = Instant::now() + REMIND;
+            due = Instant::now() + LOG_INTERVAL;
         }
-        tokio::time::sleep(ROUND).await;
+        tokio::time::sleep(INQUIRY_INTERVAL).await;
     }
-    let settled = blocking(move || place::settle(home.dir())).await;
+    let settled = blocking(move || place::mark_original(home.dir())).await;
     if let Err(error) = settled.map_err(std::io::Error::other).flatten() {
         tracing::warn!(dir, %error, "it could not be noted that this copy has caught up: the next start asks again");
     }
-    caution.now(Standing::Sure);
+    caution.now(CopyState::Sure);
     raft.runtime_config().elect(true);
     tracing::info!(dir, "the copied directory has caught up with every other member: this replica votes again");
 }

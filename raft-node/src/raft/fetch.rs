@@ -18,12 +18,12 @@ use super::types::{Peer, SnapshotFiles};
 use crate::options::StartError;
 
 /// Time between two rounds of requests to the others.
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the log says that the replica still waits.
-const REMIND: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// What was lost, and which replicas may have it.
-pub struct Lost<'a> {
+pub struct LostState<'a> {
     pub dir: &'a Path,
     /// The last purged entry of the log, which the snapshot must include.
     pub purged: LogPosition,
@@ -33,7 +33,7 @@ pub struct Lost<'a> {
 
 /// Waits for a snapshot of another replica, as long as it takes, and makes it this replica's state. An error if there
 /// is no replica to ask.
-pub async fn from_others(lost: Lost<'_>, pool: &Pool) -> Result<Recovered, StartError> {
+pub async fn from_others(lost: LostState<'_>, pool: &Pool) -> Result<Recovered, StartError> {
     if lost.others.is_empty() {
         return Err(StartError::StateLost { dir: lost.dir.to_owned(), purged: lost.purged.index });
     }
@@ -46,7 +46,7 @@ pub async fn from_others(lost: Lost<'_>, pool: &Pool) -> Result<Recovered, Start
     Ok(Recovered { state, image, source })
 }
 
-async fn wait_for_files(lost: &Lost<'_>, pool: &Pool) -> SnapshotFiles {
+async fn wait_for_files(lost: &LostState<'_>, pool: &Pool) -> SnapshotFiles {
     let snapshots = storage::snapshots_dir(lost.dir);
     let mut said: Option<Instant> = None;
     loop {
@@ -59,7 +59,7 @@ async fn wait_for_files(lost: &Lost<'_>, pool: &Pool) -> SnapshotFiles {
                 Err(status) => tracing::debug!(from = id, addr = peer.peer_addr, %status, "no snapshot"),
             }
         }
-        if said.is_none_or(|said| said.elapsed() >= REMIND) {
+        if said.is_none_or(|said| said.elapsed() >= LOG_INTERVAL) {
             let others: Vec<&str> = lost.others.values().map(|peer| peer.peer_addr.as_str()).collect();
             tracing::error!(
                 dir = %lost.dir.display(), purged = lost.purged.index, ?others,
@@ -67,7 +67,7 @@ async fn wait_for_files(lost: &Lost<'_>, pool: &Pool) -> SnapshotFiles {
             );
             said = Some(Instant::now());
         }
-        tokio::time::sleep(RETRY).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 

@@ -9,18 +9,18 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use rustix::fs::statvfs;
-use statemachine::storage::{CUT_MS, StorageError};
+use statemachine::storage::{FLUSH_INTERVAL_MS, StorageError};
 use tokio::sync::watch;
 
-use super::bell::Order;
+use super::bell::FlushCommand;
 use super::machine::Shared;
 
 /// How long a stopping replica waits for its log to be durable; with a full disk it may never be.
-const FINISH: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// No cut begins with fewer free bytes than this. The log, which has a reserve for this case, then reports the full
 /// disk to the group, and the replica continues once there is space. If the disk fills during a cut, the store must be
 /// opened again, which costs more.
-const ROOM: u64 = 16 << 20;
+const MIN_FREE_BYTES: u64 = 16 << 20;
 
 /// The running thread.
 pub struct Writer {
@@ -31,7 +31,7 @@ pub struct Writer {
 impl Writer {
     /// `durable`: the last index of the local log that is on disk.
     pub fn start(shared: Arc<Shared>, durable: watch::Receiver<Option<u64>>) -> io::Result<Self> {
-        Self::start_with(shared, durable, ROOM)
+        Self::start_with(shared, durable, MIN_FREE_BYTES)
     }
 
     pub(super) fn start_with(
@@ -53,11 +53,11 @@ impl Writer {
 
     /// Writes the last changes, then ends. The log must still run, or the last cut is left out.
     pub fn finish(mut self) {
-        self.end(Order::Finish);
+        self.end(FlushCommand::Finish);
     }
 
-    fn end(&mut self, order: Order) {
-        self.shared.bell.tell(order, |now| now != Order::Abort);
+    fn end(&mut self, order: FlushCommand) {
+        self.shared.bell.send(order, |now| now != FlushCommand::Abort);
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -68,17 +68,17 @@ impl Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        self.end(Order::Abort);
+        self.end(FlushCommand::Abort);
     }
 }
 
 fn run(shared: &Shared, durable: watch::Receiver<Option<u64>>, room: u64) {
-    let mut next = Instant::now() + Duration::from_millis(CUT_MS);
+    let mut next = Instant::now() + Duration::from_millis(FLUSH_INTERVAL_MS);
     // Set when a write found the disk full: the store must be opened again before the next write.
     let mut stale = false;
     loop {
         let order = shared.bell.wait(next);
-        if order == Order::Abort {
+        if order == FlushCommand::Abort {
             return;
         }
         let waited = *shared.short_of_room().borrow();
@@ -104,10 +104,10 @@ fn run(shared: &Shared, durable: watch::Receiver<Option<u64>>, room: u64) {
         }
         shared.say_short_of_room(waits);
         shared.publish_digest();
-        if order == Order::Finish {
+        if order == FlushCommand::Finish {
             return;
         }
-        next = Instant::now() + Duration::from_millis(CUT_MS);
+        next = Instant::now() + Duration::from_millis(FLUSH_INTERVAL_MS);
     }
 }
 
@@ -136,7 +136,7 @@ fn write_cut(shared: &Shared, durable: &watch::Receiver<Option<u64>>) -> Result<
 #[cfg(feature = "simulated")]
 async fn by_and_by(shared: Arc<Shared>, durable: watch::Receiver<Option<u64>>, room: u64) {
     while has_room(shared.dir(), room) {
-        tokio::time::sleep(Duration::from_millis(CUT_MS)).await;
+        tokio::time::sleep(Duration::from_millis(FLUSH_INTERVAL_MS)).await;
         while durable.borrow().is_none_or(|durable| durable < shared.applied().borrow().index) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -151,20 +151,20 @@ async fn by_and_by(shared: Arc<Shared>, durable: watch::Receiver<Option<u64>>, r
 
 /// Waits until the local log is durable up to `index`; false if the replica ends first.
 fn wait_durable(shared: &Shared, durable: &watch::Receiver<Option<u64>>, index: u64) -> bool {
-    const LOOK: Duration = Duration::from_millis(10);
+    const POLL_INTERVAL: Duration = Duration::from_millis(10);
     let began = Instant::now();
     loop {
         if durable.borrow().is_some_and(|durable| durable >= index) {
             return true;
         }
         let ends = match shared.bell.order() {
-            Order::Abort => true,
-            Order::Finish => began.elapsed() > FINISH,
-            Order::Run | Order::CutNow => false,
+            FlushCommand::Abort => true,
+            FlushCommand::Finish => began.elapsed() > SHUTDOWN_TIMEOUT,
+            FlushCommand::Run | FlushCommand::CutNow => false,
         };
         if ends || durable.has_changed().is_err() {
             return false;
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }

@@ -12,12 +12,12 @@ use statemachine::State;
 use statemachine::record::LogPosition;
 use statemachine::settings::Settings;
 use statemachine::storage::{
-    self, BEHIND_BYTES, BEHIND_RECORDS, CUT_RECORDS, Cause, Cut, Persisted, Recovered, Source, StateImage,
+    self, MAX_UNFLUSHED_BYTES, MAX_UNFLUSHED_RECORDS, FLUSH_THRESHOLD_RECORDS, Cause, FlushBatch, Persisted, Recovered, Source, StateImage,
     StorageError, codec, snapshot,
 };
 use tokio::sync::watch;
 
-use super::bell::Bell;
+use super::bell::FlushSignal;
 use super::mark::Mark;
 use super::types::{
     ApplyReply, Entry, EntryPayload, LeaderId, LogId, Payload, SnapshotFiles, StoredMembership, log_id,
@@ -25,15 +25,15 @@ use super::types::{
 use super::wire;
 
 /// Each replica publishes its state's digest at the multiples of this log index.
-pub const DIGEST_EVERY: u64 = 4_096;
+pub const ENTRIES_PER_DIGEST: u64 = 4_096;
 /// How long a stopping replica waits for readers of the old image.
-const LAST_READS: Duration = Duration::from_secs(5);
+const READER_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a running replica logs that it still waits for them.
-const REMIND: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Time between tries to write to a full disk.
-const ROOM_RETRY: Duration = Duration::from_secs(1);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Tries to write a snapshot while its history is being dropped.
-const SNAPSHOT_TRIES: usize = 3;
+const MAX_SNAPSHOT_ATTEMPTS: usize = 3;
 
 /// How far the state has come.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,7 +63,7 @@ pub struct Digest {
 
 /// Positions that decide how much of the log must stay.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Marks {
+pub struct Watermarks {
     /// Last log indexes of the oldest and the newest snapshot that is kept.
     pub oldest_snapshot: Option<u64>,
     pub newest_snapshot: Option<u64>,
@@ -73,7 +73,7 @@ pub struct Marks {
     pub bytes_since_snapshot: u64,
 }
 
-impl Marks {
+impl Watermarks {
     /// Index up to which recovery does not need the log, since both the oldest snapshot and the image are past it.
     pub fn purgeable(&self) -> Option<u64> {
         Some(self.oldest_snapshot?.min(self.image?))
@@ -91,11 +91,11 @@ pub struct Shared {
     dir: PathBuf,
     /// The newest snapshot that verified.
     current: Mutex<Option<SnapshotFiles>>,
-    pub(super) bell: Bell,
+    pub(super) bell: FlushSignal,
     pub(crate) mark: Mark,
     applied: watch::Sender<Applied>,
     digest: watch::Sender<Option<Digest>>,
-    marks: watch::Sender<Marks>,
+    marks: watch::Sender<Watermarks>,
     image_behind: watch::Sender<bool>,
     /// Whether the disk lacks room for another cut.
     short_of_room: watch::Sender<bool>,
@@ -121,12 +121,12 @@ struct Live {
 impl Live {
     /// The records of the audit log since the last call.
     fn new_acts(&mut self) -> Vec<String> {
-        let newest = self.state.last_act();
+        let newest = self.state.last_audit_number();
         let logged = std::mem::replace(&mut self.logged_act, newest);
         if logged >= newest {
             return Vec::new();
         }
-        self.state.acts(logged, "").map(|(_, line)| line.to_owned()).collect()
+        self.state.audit_entries(logged, "").map(|(_, line)| line.to_owned()).collect()
     }
 }
 
@@ -144,7 +144,7 @@ impl Shared {
             Source::NeedsLeaderSnapshot => return Err(io::Error::other("there is no state to begin from")),
         };
         let applied = applied_of(&state);
-        let (cut_at, logged_act) = (state.meta.applied, state.last_act());
+        let (cut_at, logged_act) = (state.meta.applied, state.last_audit_number());
         let cut_due = draw_cut_due();
         let live = Live { state, half_applied: false, uncut_bytes: 0, cut_due, cut_at, logged_act, to_digest: None };
         let shared = Self {
@@ -153,11 +153,11 @@ impl Shared {
             writing: Mutex::default(),
             dir: dir.to_owned(),
             current: Mutex::default(),
-            bell: Bell::default(),
+            bell: FlushSignal::default(),
             mark: Mark::default(),
             applied: watch::Sender::new(applied),
             digest: watch::Sender::default(),
-            marks: watch::Sender::new(Marks { image: on_disk, ..Marks::default() }),
+            marks: watch::Sender::new(Watermarks { image: on_disk, ..Watermarks::default() }),
             image_behind: watch::Sender::default(),
             short_of_room: watch::Sender::default(),
             failed: watch::Sender::default(),
@@ -174,7 +174,7 @@ impl Shared {
 
     /// Reads the newest applied state in place. Apply waits meanwhile, so `at` must take microseconds. Readers that
     /// look after each entry should use this: after a clone, the next entry must copy what it changes.
-    pub fn look<T>(&self, at: impl FnOnce(&State) -> T) -> T {
+    pub fn with_state<T>(&self, at: impl FnOnce(&State) -> T) -> T {
         at(&self.live().state)
     }
 
@@ -191,7 +191,7 @@ impl Shared {
         self.digest.subscribe()
     }
 
-    pub fn marks(&self) -> watch::Receiver<Marks> {
+    pub fn marks(&self) -> watch::Receiver<Watermarks> {
         self.marks.subscribe()
     }
 
@@ -253,7 +253,7 @@ impl Shared {
     }
 
     /// Takes the next cut for the image; `None` if nothing was applied since the last one.
-    pub(super) fn take_cut(&self) -> Option<Cut> {
+    pub(super) fn take_cut(&self) -> Option<FlushBatch> {
         let mut live = self.live();
         if live.half_applied || live.state.meta.applied == live.cut_at {
             return None;
@@ -262,13 +262,13 @@ impl Shared {
         live.cut_due = draw_cut_due();
         live.cut_at = live.state.meta.applied;
         self.image_behind.send_if_modified(|behind| std::mem::replace(behind, false));
-        Some(live.state.cut())
+        Some(live.state.begin_flush())
     }
 
     /// Returns a cut that could not be written: the next one includes its changes.
-    pub(super) fn take_back(&self, cut: &Cut) {
+    pub(super) fn take_back(&self, cut: &FlushBatch) {
         let mut live = self.live();
-        live.state.take_back(cut);
+        live.state.abort_flush(cut);
         // So that the next cut is taken even if nothing is applied until then.
         live.cut_at = LogPosition::default();
     }
@@ -290,11 +290,11 @@ impl Shared {
         let mut is_told = false;
         loop {
             match work() {
-                Err(full) if full.is_full() && !self.bell.ends() => {
+                Err(full) if full.is_full() && !self.bell.is_stopping() => {
                     if !std::mem::replace(&mut is_told, true) {
                         tracing::error!(%full, "the disk is full: it is tried again until there is room");
                     }
-                    std::thread::sleep(ROOM_RETRY);
+                    std::thread::sleep(DISK_FULL_RETRY_DELAY);
                 }
                 done => return done,
             }
@@ -308,7 +308,7 @@ impl Shared {
     }
 
     pub(super) fn cut_written(&self, persisted: &Persisted) {
-        self.live().state.cut_written(persisted);
+        self.live().state.finish_flush(persisted);
         self.marks.send_modify(|marks| marks.image = Some(persisted.applied.index));
     }
 
@@ -335,7 +335,7 @@ impl Shared {
             let image = self.image_in_time()?;
             self.count_bytes_anew();
             match snapshot::write(&self.snapshots(), self.whole_state()?, &image) {
-                Err(StorageError { cause: Cause::Superseded { .. }, .. }) if tries < SNAPSHOT_TRIES => {}
+                Err(StorageError { cause: Cause::Superseded { .. }, .. }) if tries < MAX_SNAPSHOT_ATTEMPTS => {}
                 Err(StorageError { cause: Cause::Replaced, .. }) => {}
                 written => break written?,
             }
@@ -357,7 +357,7 @@ impl Shared {
             let mut live = self.live();
             live.cut_at = state.meta.applied;
             live.uncut_bytes = 0;
-            live.logged_act = state.last_act();
+            live.logged_act = state.last_audit_number();
             live.state = state;
         }
         self.applied.send_replace(applied);
@@ -379,13 +379,13 @@ impl Shared {
                     drop(alone);
                     return Ok(());
                 }
-                Err(_) if self.bell.ends() && began.elapsed() > LAST_READS => {
+                Err(_) if self.bell.is_stopping() && began.elapsed() > READER_DRAIN_TIMEOUT => {
                     let cause = Cause::Damaged("it is still read, and the replica ends".to_owned());
                     return Err(StorageError { file: self.dir.clone(), operation: "close the image of", cause });
                 }
                 Err(shared) => image = shared,
             }
-            if said.elapsed() >= REMIND {
+            if said.elapsed() >= LOG_INTERVAL {
                 tracing::warn!(dir = %self.dir.display(), "a snapshot can't be installed while the old image is still read");
                 said = Instant::now();
             }
@@ -409,7 +409,7 @@ impl Shared {
     /// Where openraft continues at a start: at the state, or at another replica's snapshot that was not installed yet.
     pub fn start(&self) -> Option<LogId> {
         let snapshot = self.current().as_ref().map(|files| files.id.0);
-        self.look(position).max(snapshot.map(|at| log_id(at.term, at.leader, at.index)))
+        self.with_state(position).max(snapshot.map(|at| log_id(at.term, at.leader, at.index)))
     }
 
     pub(super) fn current(&self) -> MutexGuard<'_, Option<SnapshotFiles>> {
@@ -471,7 +471,7 @@ impl Shared {
         if let Some(request) = mark {
             self.mark.keep(request, &live.state);
         }
-        if entry.log_id.index.is_multiple_of(DIGEST_EVERY) {
+        if entry.log_id.index.is_multiple_of(ENTRIES_PER_DIGEST) {
             live.to_digest = Some(live.state.clone());
         }
         Ok(ApplyReply { outcomes, revision: live.state.meta.rev.0, made: Vec::new() })
@@ -482,8 +482,8 @@ impl Shared {
     pub(super) fn publish(&self, bytes: u64) {
         let (applied, is_cut_due, behind, acts) = {
             let mut live = self.live();
-            let uncut = live.state.uncut();
-            let behind = uncut >= BEHIND_RECORDS || live.uncut_bytes >= BEHIND_BYTES;
+            let uncut = live.state.unflushed();
+            let behind = uncut >= MAX_UNFLUSHED_RECORDS || live.uncut_bytes >= MAX_UNFLUSHED_BYTES;
             (applied_of(&live.state), uncut >= live.cut_due, behind, live.new_acts())
         };
         acts.iter().for_each(|act| tracing::info!(target: "audit", "{act}"));
@@ -501,7 +501,7 @@ impl Shared {
 
 /// By chance, or all replicas would write their images behind the same entry, and no majority had its disks free for the log.
 fn draw_cut_due() -> usize {
-    rand::random_range(CUT_RECORDS / 2..=CUT_RECORDS * 3 / 2)
+    rand::random_range(FLUSH_THRESHOLD_RECORDS / 2..=FLUSH_THRESHOLD_RECORDS * 3 / 2)
 }
 
 pub(super) fn payload_len(entry: &Entry) -> usize {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use statemachine::storage::LogBounds;
 use statemachine::{Cmd, Command, LEVEL};
 
-use super::super::bell::Order;
+use super::super::bell::FlushCommand;
 use super::super::image::Writer;
 use super::super::types::{Membership, Peer};
 use super::*;
@@ -56,7 +56,7 @@ fn the_image_waits_for_the_log() {
     // A leader may apply entries that only the others have synced; its own log is durable up to entry 1.
     let (durable, log) = watch::channel(Some(1));
     let writer = Writer::start(shared.clone(), log).expect("a thread");
-    std::thread::sleep(Duration::from_millis(storage::CUT_MS + 500));
+    std::thread::sleep(Duration::from_millis(storage::FLUSH_INTERVAL_MS + 500));
     assert_eq!(shared.marks().borrow().image, None, "the cut at entry 2 waits");
     durable.send_replace(Some(2));
     writer.finish();
@@ -71,14 +71,14 @@ fn replicas_cut_behind_different_entries() {
         let is_due = |index: &u64| {
             shared.apply(&entry(*index, LEVEL)).expect("applied");
             shared.publish(0);
-            shared.bell.wait(Instant::now()) == Order::CutNow
+            shared.bell.wait(Instant::now()) == FlushCommand::CutNow
         };
         let records = |_| shared.take_cut().expect("something has changed").records();
         (1..).filter(is_due).map(records).take(2).collect::<Vec<_>>()
     };
     let (one, other) = (cuts(), cuts());
     assert_ne!(one, other);
-    let around = CUT_RECORDS / 2..2 * CUT_RECORDS;
+    let around = FLUSH_THRESHOLD_RECORDS / 2..2 * FLUSH_THRESHOLD_RECORDS;
     assert!(one.iter().chain(&other).all(|records| around.contains(records)), "{one:?}, {other:?}");
 }
 
@@ -189,7 +189,7 @@ fn what_is_applied_by_half_is_written_nowhere() {
 
 #[test]
 fn the_log_is_purgeable_below_both_snapshot_and_image() {
-    let marks = |oldest, image| Marks { oldest_snapshot: oldest, image, ..Marks::default() };
+    let marks = |oldest, image| Watermarks { oldest_snapshot: oldest, image, ..Watermarks::default() };
     assert_eq!(marks(None, Some(9)).purgeable(), None);
     assert_eq!(marks(Some(9), None).purgeable(), None);
     assert_eq!(marks(Some(5), Some(9)).purgeable(), Some(5));

@@ -9,28 +9,28 @@ use statemachine::table::{Shared, Table};
 use statemachine::{JobId, NodeId, Outcome, State};
 
 #[derive(Clone, Debug)]
-pub struct Made {
+pub struct SubmittedJob {
     pub id: JobId,
     job: Shared<Versioned<Job>>,
-    pub cluster: Arc<Cluster>,
+    pub cluster: Arc<FeasibilityInputs>,
 }
 
 /// What decides whether a job can run at all.
 #[derive(Debug, Default)]
-pub struct Cluster {
+pub struct FeasibilityInputs {
     nodes: Table<NodeId, Versioned<Node>>,
     /// `Meta::policy`.
     policy: u64,
 }
 
-impl Made {
+impl SubmittedJob {
     /// `None` if the job is not in memory.
-    pub fn of(state: &State, id: JobId) -> Option<Self> {
-        Some(Self { id, job: state.jobs.get_arc(&id)?, cluster: Cluster::of(state) })
+    pub fn from_state(state: &State, id: JobId) -> Option<Self> {
+        Some(Self { id, job: state.jobs.get_arc(&id)?, cluster: FeasibilityInputs::from_state(state) })
     }
 
     /// One for each outcome that names a job.
-    pub(super) fn by(state: &State, outcomes: &[Outcome]) -> Vec<Option<Self>> {
+    pub(super) fn from_outcomes(state: &State, outcomes: &[Outcome]) -> Vec<Option<Self>> {
         let mut cluster = None;
         let made = |outcome: &Outcome| {
             let (&Outcome::Done(Reply::Stored(StoredReply::Job(id))) | &Outcome::Replayed(StoredReply::Job(id))) =
@@ -39,7 +39,7 @@ impl Made {
                 return None;
             };
             let job = state.jobs.get_arc(&id)?;
-            Some(Self { id, job, cluster: Arc::clone(cluster.get_or_insert_with(|| Cluster::of(state))) })
+            Some(Self { id, job, cluster: Arc::clone(cluster.get_or_insert_with(|| FeasibilityInputs::from_state(state))) })
         };
         outcomes.iter().map(made).collect()
     }
@@ -49,8 +49,8 @@ impl Made {
     }
 }
 
-impl Cluster {
-    pub fn of(state: &State) -> Arc<Self> {
+impl FeasibilityInputs {
+    pub fn from_state(state: &State) -> Arc<Self> {
         Arc::new(Self { nodes: state.nodes.clone(), policy: state.meta.policy })
     }
 

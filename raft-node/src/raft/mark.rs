@@ -8,10 +8,10 @@ use statemachine::{Command, Entry, RequestId, State};
 use tokio::sync::watch;
 
 /// How long a marked state is kept. Meanwhile every later change costs memory.
-const KEPT: Duration = Duration::from_secs(60);
+const MARK_TTL: Duration = Duration::from_secs(60);
 
 /// The state at a mark.
-pub struct Marked {
+pub struct MarkedState {
     /// The request that set the mark, which identifies it.
     pub request: RequestId,
     pub state: State,
@@ -19,7 +19,7 @@ pub struct Marked {
 
 /// Clones share the state that is kept.
 #[derive(Clone, Default)]
-pub struct Mark(watch::Sender<Option<Arc<Marked>>>);
+pub struct Mark(watch::Sender<Option<Arc<MarkedState>>>);
 
 impl Mark {
     /// The request of the entry's last mark, if it holds one.
@@ -29,14 +29,14 @@ impl Mark {
 
     /// Keeps the state after the entry of this request's mark.
     pub fn keep(&self, request: RequestId, state: &State) {
-        self.0.send_replace(Some(Arc::new(Marked { request, state: state.clone() })));
+        self.0.send_replace(Some(Arc::new(MarkedState { request, state: state.clone() })));
     }
 
     /// The state at the mark of this request, once it is applied here; `None` if that does not happen in time, or the
     /// state is dropped already.
-    pub async fn of(&self, request: RequestId, within: Duration) -> Option<Arc<Marked>> {
+    pub async fn wait_for_state(&self, request: RequestId, within: Duration) -> Option<Arc<MarkedState>> {
         let mut kept = self.0.subscribe();
-        let wanted = |kept: &Option<Arc<Marked>>| kept.as_ref().is_some_and(|kept| kept.request == request);
+        let wanted = |kept: &Option<Arc<MarkedState>>| kept.as_ref().is_some_and(|kept| kept.request == request);
         let found = tokio::time::timeout(within, kept.wait_for(wanted)).await.ok()?.ok()?;
         found.clone()
     }
@@ -46,8 +46,8 @@ impl Mark {
         let mut kept = self.0.subscribe();
         while kept.wait_for(Option::is_some).await.is_ok() {
             let old = kept.borrow_and_update().as_ref().map(|kept| kept.request);
-            tokio::time::sleep(KEPT).await;
-            let is_old = |kept: &Option<Arc<Marked>>| kept.as_ref().map(|kept| kept.request) == old;
+            tokio::time::sleep(MARK_TTL).await;
+            let is_old = |kept: &Option<Arc<MarkedState>>| kept.as_ref().map(|kept| kept.request) == old;
             let mut gone = None;
             self.0.send_if_modified(|kept| {
                 let over = is_old(kept);

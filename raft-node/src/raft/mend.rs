@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tonic::Status;
 
 use super::machine::Shared;
-use super::parts::HISTORY_JOBS;
+use super::parts::MAX_HISTORY_JOBS;
 use super::pool::Pool;
 use super::types::{Peer, TypeConfig};
 
@@ -23,7 +23,7 @@ type Metrics = WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>;
 
 /// Why damaged history could not be repaired yet.
 #[derive(Debug, thiserror::Error)]
-pub enum MendError {
+pub enum RepairError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     #[error("a snapshot is being installed")]
@@ -36,26 +36,26 @@ pub enum MendError {
 
 /// The replica's mender, once there is one: openraft, which needs it for snapshots, starts before. Clones share it.
 #[derive(Clone, Default)]
-pub struct MenderOf(Arc<OnceLock<Mender>>);
+pub struct RepairerSlot(Arc<OnceLock<HistoryRepairer>>);
 
-impl MenderOf {
-    pub fn set(&self, mender: Mender) {
+impl RepairerSlot {
+    pub fn set(&self, mender: HistoryRepairer) {
         // A replica has only one mender.
         let _ = self.0.set(mender);
     }
 
-    /// See [`Mender::mend`].
-    pub async fn mend(&self, bucket: u32) -> Result<(), MendError> {
+    /// See [`HistoryRepairer::repair`].
+    pub async fn repair(&self, bucket: u32) -> Result<(), RepairError> {
         match self.0.get() {
-            Some(mender) => mender.mend(bucket).await,
-            None => Err(MendError::Internal("the replica is starting".to_owned())),
+            Some(mender) => mender.repair(bucket).await,
+            None => Err(RepairError::Internal("the replica is starting".to_owned())),
         }
     }
 }
 
 /// Repairs history when a reader finds damage. Clones share it.
 #[derive(Clone)]
-pub struct Mender(Arc<Inner>);
+pub struct HistoryRepairer(Arc<Inner>);
 
 struct Inner {
     shared: Arc<Shared>,
@@ -66,26 +66,26 @@ struct Inner {
     one: Mutex<()>,
 }
 
-impl Mender {
+impl HistoryRepairer {
     /// Must be called on Raft's runtime, from which the mender calls the other replicas.
     pub fn new(shared: Arc<Shared>, pool: Pool, metrics: Metrics) -> Self {
         Self(Arc::new(Inner { shared, pool, metrics, runtime: Handle::current(), one: Mutex::new(()) }))
     }
 
     /// Repairs an hour of history.
-    pub async fn mend(&self, bucket: u32) -> Result<(), MendError> {
+    pub async fn repair(&self, bucket: u32) -> Result<(), RepairError> {
         let this = self.clone();
         let mended = self.0.runtime.spawn(async move {
             let _one = this.0.one.lock().await;
             this.0.mend(bucket).await
         });
-        mended.await.map_err(|error| MendError::Internal(error.to_string()))?
+        mended.await.map_err(|error| RepairError::Internal(error.to_string()))?
     }
 }
 
 impl Inner {
-    async fn mend(&self, bucket: u32) -> Result<(), MendError> {
-        let image = self.shared.image().ok_or(MendError::Installing)?;
+    async fn mend(&self, bucket: u32) -> Result<(), RepairError> {
+        let image = self.shared.image().ok_or(RepairError::Installing)?;
         let state = self.shared.state();
         let damage = Damage { bucket, state, image };
         let (damage, missing) = damage.survey().await?;
@@ -104,10 +104,10 @@ impl Inner {
             }
         }
         if copies.len() < missing.len() {
-            return Err(MendError::NoCopy { missing: missing.len() - copies.len(), last });
+            return Err(RepairError::NoCopy { missing: missing.len() - copies.len(), last });
         }
         let rows = copies.len();
-        blocking(move || damage.image.mend_history(&damage.state, bucket, &copies)).await?;
+        blocking(move || damage.image.repair_history(&damage.state, bucket, &copies)).await?;
         tracing::warn!(bucket, rows, "damaged history of finished jobs was made whole from copies");
         Ok(())
     }
@@ -115,7 +115,7 @@ impl Inner {
     /// Adds a peer's copies of the rows that are still missing.
     async fn ask(&self, id: u64, peer: &Peer, missing: &BTreeSet<JobId>, copies: &mut Copies) -> Result<(), Status> {
         let wanted: Vec<u64> = missing.iter().filter(|job| !copies.contains_key(job)).map(|job| job.0).collect();
-        for jobs in wanted.chunks(HISTORY_JOBS) {
+        for jobs in wanted.chunks(MAX_HISTORY_JOBS) {
             let mut rows = self.pool.fetch_history(id, peer, jobs.to_vec()).await?;
             while let Some(row) = rows.message().await? {
                 if missing.contains(&JobId(row.job_id)) {
@@ -141,7 +141,7 @@ struct Damage {
 }
 
 impl Damage {
-    async fn survey(self) -> Result<(Self, BTreeSet<JobId>), MendError> {
+    async fn survey(self) -> Result<(Self, BTreeSet<JobId>), RepairError> {
         blocking(move || {
             let missing = self.image.missing_history(&self.state, self.bucket)?;
             Ok((self, missing))
@@ -152,7 +152,7 @@ impl Damage {
 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
-) -> Result<T, MendError> {
+) -> Result<T, RepairError> {
     let ran = crate::runtime::blocking(work).await;
-    Ok(ran.map_err(|error| MendError::Internal(error.to_string()))??)
+    Ok(ran.map_err(|error| RepairError::Internal(error.to_string()))??)
 }

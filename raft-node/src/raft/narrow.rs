@@ -13,16 +13,16 @@ use tokio::time::Instant;
 use super::Raft;
 use super::pool::Pool;
 use super::types::TypeConfig;
-use super::upkeep::ALIVE;
+use super::upkeep::LIVENESS_TIMEOUT;
 
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A leader stands still if it commits nothing for this long, though entries wait and a majority answers heartbeats.
-const STANDSTILL: Duration = Duration::from_secs(3);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time until the next try if the last one changed nothing; it doubles after each.
-const PAUSE: Duration = Duration::from_secs(5);
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
 /// How long the leader stays silent, so that the others elect one: some election timeouts.
-const SILENCE: Duration = Duration::from_secs(3);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tracks whether the commit point moves.
 struct Progress {
@@ -38,8 +38,8 @@ impl Progress {
         if !waits || committed != self.committed {
             *self = Self { committed, moved: now };
         }
-        let answers = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < ALIVE);
-        now - self.moved >= STANDSTILL && answers
+        let answers = metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < LIVENESS_TIMEOUT);
+        now - self.moved >= STALL_TIMEOUT && answers
     }
 }
 
@@ -54,7 +54,7 @@ fn successor(voters: &BTreeSet<u64>, leader: u64, reached: &BTreeMap<u64, BTreeS
 }
 
 /// The replicas that this one reaches with a large message.
-pub async fn reached(pool: &Pool, ids: impl IntoIterator<Item = u64>) -> BTreeSet<u64> {
+pub async fn reachable_peers(pool: &Pool, ids: impl IntoIterator<Item = u64>) -> BTreeSet<u64> {
     let tries = ids.into_iter().filter(|id| *id != pool.me()).map(|id| async move { (id, pool.try_large(id).await) });
     let tried = futures::future::join_all(tries).await;
     tried.into_iter().filter(|(_, answered)| *answered).map(|(id, _)| id).collect()
@@ -63,16 +63,16 @@ pub async fn reached(pool: &Pool, ids: impl IntoIterator<Item = u64>) -> BTreeSe
 /// Lets a leader that stands still make way for a better one. Runs until openraft stops.
 pub async fn give_way(raft: Raft, pool: Pool) {
     let mut progress = Progress { committed: None, moved: Instant::now() };
-    let mut pause = PAUSE;
+    let mut pause = INITIAL_BACKOFF;
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let metrics = raft.metrics().borrow_watched().clone();
         if metrics.running_state.is_err() {
             return;
         }
         if !progress.stands_still(&metrics, Instant::now()) {
             if metrics.state != ServerState::Leader {
-                pause = PAUSE;
+                pause = INITIAL_BACKOFF;
             }
             continue;
         }
@@ -82,7 +82,7 @@ pub async fn give_way(raft: Raft, pool: Pool) {
             let pool = &pool;
             async move { (id, pool.whom_reaches(id).await) }
         });
-        let (mine, theirs) = tokio::join!(reached(&pool, voters.clone()), futures::future::join_all(asked));
+        let (mine, theirs) = tokio::join!(reachable_peers(&pool, voters.clone()), futures::future::join_all(asked));
         let mut all: BTreeMap<u64, BTreeSet<u64>> = theirs.into_iter().collect();
         all.insert(pool.me(), mine);
         if let Some(next) = successor(&voters, pool.me(), &all) {
@@ -94,13 +94,13 @@ pub async fn give_way(raft: Raft, pool: Pool) {
             pool.be_silent(true);
             let mut metrics = raft.metrics();
             let resigned = metrics.wait_until(|metrics| metrics.state != ServerState::Leader);
-            if tokio::time::timeout(SILENCE, resigned).await.is_err() {
+            if tokio::time::timeout(STEP_DOWN_TIMEOUT, resigned).await.is_err() {
                 tracing::warn!("no other replica was elected: this leader stays");
             }
             pool.be_silent(false);
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_BACKOFF);
     }
 }
 

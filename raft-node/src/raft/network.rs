@@ -19,26 +19,26 @@ use proto::v1::{MissingFilesRequest, PeerBytes};
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
-use super::ballot::VOTE;
+use super::ballot::VOTE_TIMEOUT;
 use super::commits::with_next_entries;
 use super::parts::snapshot_parts;
-use super::pool::{CONNECT, Client, Lane, Pool, READ_INDEX, SNAPSHOT, locked, within};
-use super::roll_call::Asked;
+use super::pool::{CONNECT_TIMEOUT, Client, TrafficClass, Pool, READ_INDEX_TIMEOUT, SNAPSHOT_TIMEOUT, locked, with_timeout};
+use super::roll_call::SentRequest;
 use super::types::{Peer, Snapshot, SnapshotFiles, TypeConfig, Vote};
-use super::wire::{self, AppendAnswer, SnapshotHeader, Wire, WireError};
+use super::wire::{self, AppendResponse, SnapshotHeader, Wire, WireError};
 use crate::log::LogReader;
 
 /// A stream of appends is given up if its oldest request is not answered within this time, plus the time that the bytes
 /// on the way take on the slowest link. This is longer than a disk's stalls, and shorter than a user's patience. The
 /// follower is then tried anew.
-const APPEND_STALL: Duration = Duration::from_secs(2);
+const APPEND_STALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The lowest assumed speed of a connection, in bytes per second: a fourth of a link of 64 KiB/s, over which replicas
 /// can still join and catch up while appends share it with a snapshot.
-const SLOWEST: u32 = 16 << 10;
+const MIN_BYTES_PER_SECOND: u32 = 16 << 10;
 /// How long a peer may take to accept a stream of appends, behind earlier data on the connection.
-const STREAM_OPENS: Duration = Duration::from_secs(10);
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time between tries to reach a peer that does not answer.
-const BACKOFF: Duration = Duration::from_millis(100);
+const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Makes openraft's network clients from the pool.
 pub struct Network {
@@ -51,47 +51,47 @@ impl Network {
         Self { pool, log }
     }
 
-    fn link(&self, to: u64, peer: &Peer, lane: Lane) -> Link {
-        Link { pool: self.pool.clone(), log: self.log.clone(), to, addr: peer.peer_addr.clone(), lane }
+    fn link(&self, to: u64, peer: &Peer, lane: TrafficClass) -> PeerLink {
+        PeerLink { pool: self.pool.clone(), log: self.log.clone(), to, addr: peer.peer_addr.clone(), lane }
     }
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
-    type Network = Link;
+    type Network = PeerLink;
 
-    async fn new_client(&mut self, target: u64, node: &Peer) -> Link {
-        self.link(target, node, Lane::Log)
+    async fn new_client(&mut self, target: u64, node: &Peer) -> PeerLink {
+        self.link(target, node, TrafficClass::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> Link {
-        self.link(target, node, Lane::Control)
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Peer) -> PeerLink {
+        self.link(target, node, TrafficClass::Control)
     }
 
-    async fn new_snapshot_client(&mut self, target: u64, node: &Peer) -> Link {
-        self.link(target, node, Lane::Snapshot)
+    async fn new_snapshot_client(&mut self, target: u64, node: &Peer) -> PeerLink {
+        self.link(target, node, TrafficClass::Snapshot)
     }
 }
 
 /// openraft's client for one peer.
-pub struct Link {
+pub struct PeerLink {
     pool: Pool,
     log: LogReader,
     to: u64,
     addr: String,
-    /// The connection for appends. Votes always use [`Lane::Control`].
-    lane: Lane,
+    /// The connection for appends. Votes always use [`TrafficClass::Control`].
+    lane: TrafficClass,
 }
 
-impl Link {
-    fn client(&self, lane: Lane) -> Result<Client, RPCError<TypeConfig>> {
+impl PeerLink {
+    fn client(&self, lane: TrafficClass) -> Result<Client, RPCError<TypeConfig>> {
         self.pool
             .client(self.to, &self.addr, lane)
-            .map_err(|status| self.failed(RPCTypes::AppendEntries, CONNECT, status))
+            .map_err(|status| self.failed(RPCTypes::AppendEntries, CONNECT_TIMEOUT, status))
     }
 
     fn failed(&self, action: RPCTypes, limit: Duration, status: Status) -> RPCError<TypeConfig> {
         if status.code() == Code::FailedPrecondition {
-            self.pool.strangers().notify_one();
+            self.pool.discovery_needed().notify_one();
         }
         failed(action, self.pool.me(), self.to, limit, status)
     }
@@ -102,10 +102,10 @@ impl Link {
         limit: Duration,
         pre: bool,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut client = self.client(Lane::Control)?;
+        let mut client = self.client(TrafficClass::Control)?;
         let data = wire::seal(&request);
         let call = async { if pre { client.pre_vote(data).await } else { client.vote(data).await } };
-        let answer = within(limit, call).await.map_err(|status| self.failed(RPCTypes::Vote, limit, status))?;
+        let answer = with_timeout(limit, call).await.map_err(|status| self.failed(RPCTypes::Vote, limit, status))?;
         decoded(answer.into_inner())
     }
 }
@@ -156,18 +156,18 @@ fn unreadable(err: WireError) -> RPCError<TypeConfig> {
 /// The unanswered requests of one stream, oldest first: their sizes, when their answers are due, and when they were sent.
 #[derive(Default)]
 struct Outstanding {
-    requests: VecDeque<(usize, Instant, Asked)>,
+    requests: VecDeque<(usize, Instant, SentRequest)>,
     bytes: usize,
 }
 
 impl Outstanding {
-    fn sent(&mut self, bytes: usize, now: Instant, asked: Asked) {
+    fn sent(&mut self, bytes: usize, now: Instant, asked: SentRequest) {
         self.bytes += bytes;
-        let on_the_way = Duration::from_secs_f64(self.bytes as f64 / f64::from(SLOWEST));
-        self.requests.push_back((bytes, now + APPEND_STALL + on_the_way, asked));
+        let on_the_way = Duration::from_secs_f64(self.bytes as f64 / f64::from(MIN_BYTES_PER_SECOND));
+        self.requests.push_back((bytes, now + APPEND_STALL_TIMEOUT + on_the_way, asked));
     }
 
-    fn answered(&mut self) -> Option<Asked> {
+    fn answered(&mut self) -> Option<SentRequest> {
         let (bytes, _, asked) = self.requests.pop_front()?;
         self.bytes -= bytes;
         Some(asked)
@@ -178,7 +178,7 @@ impl Outstanding {
     }
 }
 
-impl RaftNetworkV2<TypeConfig> for Link {
+impl RaftNetworkV2<TypeConfig> for PeerLink {
     type SnapshotData = SnapshotFiles;
 
     async fn append_entries(
@@ -213,7 +213,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             if self.pool.silent.load(Ordering::Relaxed) {
                 return Err(RPCError::Unreachable(Unreachable::from_string("this leader makes way for another one")));
             }
-            let log = (self.lane == Lane::Log).then(|| self.log.clone());
+            let log = (self.lane == TrafficClass::Log).then(|| self.log.clone());
             let silent = self.pool.silent.clone();
             let ends = move |request: &_| {
                 silent.load(Ordering::Relaxed) || log.as_ref().is_some_and(|log| is_purged(log, request))
@@ -227,37 +227,37 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let (me, to, roll_call) = (self.pool.me(), self.to, self.pool.roll_call.clone());
             #[cfg(feature = "planted")]
             if planted::planted(planted::Bug::AckBeforeQuorum) {
-                let input = input.inspect(move |request| roll_call.hear(to, roll_call.ask(request.vote.leader_id)));
+                let input = input.inspect(move |request| roll_call.record_response(to, roll_call.start_request(request.vote.leader_id)));
                 return Ok(sent_is_stored(client, input));
             }
             let outstanding = Arc::new(Mutex::new(Outstanding::default()));
             let sent = outstanding.clone();
             let requests = input.map(move |request| {
                 let message = wire::seal(&request);
-                locked(&sent).sent(message.data.len(), Instant::now(), roll_call.ask(request.vote.leader_id));
+                locked(&sent).sent(message.data.len(), Instant::now(), roll_call.start_request(request.vote.leader_id));
                 message
             });
-            let answers = within(STREAM_OPENS, client.append(requests))
+            let answers = with_timeout(STREAM_OPEN_TIMEOUT, client.append(requests))
                 .await
-                .map_err(|status| self.failed(RPCTypes::AppendEntries, STREAM_OPENS, status))?
+                .map_err(|status| self.failed(RPCTypes::AppendEntries, STREAM_OPEN_TIMEOUT, status))?
                 .into_inner();
             let roll_call = &self.pool.roll_call;
             let answers = futures::stream::unfold(Some((answers, outstanding)), move |state| async move {
                 let (mut answers, outstanding) = state?;
                 match next_answer(&mut answers, &outstanding).await {
                     Ok(None) => None,
-                    Ok(Some(bytes)) => match decoded::<AppendAnswer>(bytes) {
-                        Ok(AppendAnswer(answer)) => {
+                    Ok(Some(bytes)) => match decoded::<AppendResponse>(bytes) {
+                        Ok(AppendResponse(answer)) => {
                             let follows = !matches!(answer, Err(StreamAppendError::HigherVote(_)));
                             if let Some(asked) = locked(&outstanding).answered().filter(|_| follows) {
-                                roll_call.hear(to, asked);
+                                roll_call.record_response(to, asked);
                             }
                             let goes_on = answer.is_ok();
                             Some((Ok(answer), goes_on.then_some((answers, outstanding))))
                         }
                         Err(err) => Some((Err(err), None)),
                     },
-                    Err(status) => Some((Err(failed(RPCTypes::AppendEntries, me, to, APPEND_STALL, status)), None)),
+                    Err(status) => Some((Err(failed(RPCTypes::AppendEntries, me, to, APPEND_STALL_TIMEOUT, status)), None)),
                 }
             });
             let answers: BoxStream<'s, _> = Box::pin(answers);
@@ -270,7 +270,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.ask_vote(rpc, VOTE, false).await
+        self.ask_vote(rpc, VOTE_TIMEOUT, false).await
     }
 
     async fn pre_vote(
@@ -291,7 +291,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let mut client = self.client(Lane::Snapshot).map_err(streaming)?;
+        let mut client = self.client(TrafficClass::Snapshot).map_err(streaming)?;
         let header = SnapshotHeader { vote, meta: snapshot.meta };
         // Keeps the snapshot, and the log behind it, until the follower has it.
         let _held = snapshot.snapshot.clone();
@@ -300,10 +300,10 @@ impl RaftNetworkV2<TypeConfig> for Link {
         let parts = snapshot_parts(header, snapshot.snapshot, missing).inspect(move |_| {
             moves.send_replace(Instant::now());
         });
-        let send = while_it_moves(SNAPSHOT, sent, client.snapshot(parts));
+        let send = while_it_moves(SNAPSHOT_TIMEOUT, sent, client.snapshot(parts));
         let cancel: Pin<Box<dyn Future<Output = ReplicationClosed> + Send>> = Box::pin(cancel);
         let answer = tokio::select! {
-            answer = send => answer.map_err(|status| streaming(self.failed(RPCTypes::InstallSnapshot, SNAPSHOT, status)))?,
+            answer = send => answer.map_err(|status| streaming(self.failed(RPCTypes::InstallSnapshot, SNAPSHOT_TIMEOUT, status)))?,
             closed = cancel => return Err(StreamingError::Closed(closed)),
         };
         let vote = decoded::<Vote>(answer.into_inner()).map_err(streaming)?;
@@ -316,16 +316,16 @@ impl RaftNetworkV2<TypeConfig> for Link {
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
         let limit = option.soft_ttl();
-        let mut client = self.client(Lane::Control)?;
+        let mut client = self.client(TrafficClass::Control)?;
         let data = wire::seal(&req);
-        within(limit, client.transfer_leader(data))
+        with_timeout(limit, client.transfer_leader(data))
             .await
             .map_err(|status| self.failed(RPCTypes::TransferLeader, limit, status))?;
         Ok(Ok(()))
     }
 
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(BACKOFF)))
+        Some(Backoff::new(std::iter::repeat(RECONNECT_BACKOFF)))
     }
 }
 
@@ -334,7 +334,7 @@ async fn missing_files(client: &mut Client, files: &SnapshotFiles) -> Option<Vec
     let request = MissingFilesRequest { manifest: files.manifest_bytes().into() };
     // The first call may find the connection to a follower that has restarted since. The first release does not have this call.
     for _ in 0..2 {
-        if let Ok(reply) = within(READ_INDEX, client.missing_files(request.clone())).await {
+        if let Ok(reply) = with_timeout(READ_INDEX_TIMEOUT, client.missing_files(request.clone())).await {
             return Some(reply.into_inner().names);
         }
     }
@@ -379,7 +379,7 @@ async fn next_answer(
 ) -> Result<Option<PeerBytes>, Status> {
     loop {
         let due = locked(outstanding).due();
-        let wait = due.map_or(APPEND_STALL, |due| due.saturating_duration_since(Instant::now()));
+        let wait = due.map_or(APPEND_STALL_TIMEOUT, |due| due.saturating_duration_since(Instant::now()));
         match tokio::time::timeout(wait, answers.message()).await {
             Ok(answer) => return answer,
             Err(_) if due.is_some() => {

@@ -1,5 +1,5 @@
 use super::*;
-use crate::raft::roll_call::RollCall;
+use crate::raft::roll_call::QuorumCheck;
 use crate::raft::types::LeaderId;
 
 #[tokio::test]
@@ -22,14 +22,14 @@ async fn a_transfer_may_take_any_time_while_it_moves() {
 #[test]
 fn an_append_has_the_time_that_the_bytes_before_it_take() {
     let (now, mut outstanding) = (Instant::now(), Outstanding::default());
-    let asked = RollCall::default().ask(LeaderId { term: 1, node_id: 1 });
+    let asked = QuorumCheck::default().start_request(LeaderId { term: 1, node_id: 1 });
     assert_eq!(outstanding.due(), None);
-    outstanding.sent(100 * SLOWEST as usize, now, asked);
-    outstanding.sent(SLOWEST as usize, now, asked);
-    assert_eq!(outstanding.due(), Some(now + APPEND_STALL + Duration::from_secs(100)));
+    outstanding.sent(100 * MIN_BYTES_PER_SECOND as usize, now, asked);
+    outstanding.sent(MIN_BYTES_PER_SECOND as usize, now, asked);
+    assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT + Duration::from_secs(100)));
     outstanding.answered();
-    assert_eq!(outstanding.due(), Some(now + APPEND_STALL + Duration::from_secs(101)));
+    assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT + Duration::from_secs(101)));
     outstanding.answered();
     outstanding.sent(0, now, asked);
-    assert_eq!(outstanding.due(), Some(now + APPEND_STALL));
+    assert_eq!(outstanding.due(), Some(now + APPEND_STALL_TIMEOUT));
 }

@@ -18,11 +18,11 @@ use super::wire::{self, SnapshotHeader};
 use crate::runtime::blocking;
 
 /// Bytes of a file in one message.
-const CHUNK: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 /// Jobs whose history one request may ask for.
-pub(super) const HISTORY_JOBS: usize = 1_024;
+pub(super) const MAX_HISTORY_JOBS: usize = 1_024;
 /// Time for another snapshot to be written in place of a damaged one.
-const ANOTHER: Duration = Duration::from_secs(1);
+const REBUILD_DELAY: Duration = Duration::from_secs(1);
 
 /// A snapshot's messages: the header, then each file in chunks. The manifest comes last; without it the receiver
 /// discards the rest. `missing`: the files that the receiver lacks; `None`: all.
@@ -34,10 +34,10 @@ pub fn snapshot_parts(
     let header = SnapshotPart { what: Some(What::Header(wire::encode(&header))), ca: String::new() };
     let parts = async move {
         match is_whole(files.clone()).await {
-            true => parts_of(Reading::new(files, missing.as_deref())).boxed(),
+            true => parts_of(ReadProgress::new(files, missing.as_deref())).boxed(),
             false => {
                 // Gives time for another one to be written.
-                tokio::time::sleep(ANOTHER).await;
+                tokio::time::sleep(REBUILD_DELAY).await;
                 futures::stream::empty().boxed()
             }
         }
@@ -50,7 +50,7 @@ pub fn snapshot_parts(
 pub(super) async fn is_whole(files: Snapshot) -> bool {
     let look = move || {
         let Err(error) = files.verify() else { return true };
-        if error.is_of_the_system() {
+        if error.is_system_error() {
             tracing::error!(%error, "a snapshot can't be read, and is not sent");
         } else if files.dir().exists() {
             tracing::error!(%error, "a damaged snapshot is not sent; a new one is made");
@@ -65,10 +65,10 @@ pub(super) async fn is_whole(files: Snapshot) -> bool {
 
 /// Each file in chunks, with the manifest last.
 pub fn file_parts(files: Snapshot) -> impl Stream<Item = SnapshotPart> + Send + 'static {
-    parts_of(Reading::new(files, None))
+    parts_of(ReadProgress::new(files, None))
 }
 
-fn parts_of(reading: Reading) -> impl Stream<Item = SnapshotPart> + Send + 'static {
+fn parts_of(reading: ReadProgress) -> impl Stream<Item = SnapshotPart> + Send + 'static {
     futures::stream::unfold(Some(reading), |reading| async move {
         let mut reading = reading?;
         let dir = reading.files.dir().to_owned();
@@ -86,7 +86,7 @@ fn parts_of(reading: Reading) -> impl Stream<Item = SnapshotPart> + Send + 'stat
 }
 
 /// The progress of reading a snapshot's files.
-struct Reading {
+struct ReadProgress {
     files: Snapshot,
     /// Names of files that are not begun yet.
     left: VecDeque<String>,
@@ -94,7 +94,7 @@ struct Reading {
     open: Option<(String, File, u64)>,
 }
 
-impl Reading {
+impl ReadProgress {
     fn new(files: Snapshot, only: Option<&[String]>) -> Self {
         let only: Option<HashSet<&String>> = only.map(|only| only.iter().collect());
         let is_wanted = |name: &String| only.as_ref().is_none_or(|only| only.contains(name));
@@ -111,9 +111,9 @@ impl Reading {
                 self.open = Some((name, file, 0));
                 continue;
             };
-            let mut data = Vec::with_capacity(CHUNK);
-            let read = (&mut file).take(CHUNK as u64).read_to_end(&mut data)?;
-            if read == CHUNK {
+            let mut data = Vec::with_capacity(CHUNK_BYTES);
+            let read = (&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut data)?;
+            if read == CHUNK_BYTES {
                 self.open = Some((name.clone(), file, offset + read as u64));
             }
             // An empty file is sent as one empty chunk; otherwise the receiver would lack it.

@@ -28,9 +28,9 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 use trust::Tls;
 
-use super::ballot::Ballot;
-use super::book::Book;
-use super::roll_call::RollCall;
+use super::ballot::ElectionPacer;
+use super::book::AddressBook;
+use super::roll_call::QuorumCheck;
 use super::types::{Peer, StoredMembership};
 use super::wire;
 use crate::sockets;
@@ -44,35 +44,36 @@ pub const FROM: &str = "ares-from";
 pub const PROCESS: &str = "ares-process";
 pub const AT: &str = "ares-at";
 
-/// Largest message between replicas: an append of `settings::APPEND_ENTRIES` entries of 320 KiB, with room to spare.
+/// Largest message between replicas: an append of `settings::MAX_APPEND_ENTRIES` entries of 320 KiB, with room to
+/// spare.
 pub const MAX_MESSAGE: usize = 32 << 20;
 /// How long connecting may take. Loopback and a machine room need far less.
-pub(super) const CONNECT: Duration = Duration::from_millis(200);
-const CONNECT_ENCRYPTED: Duration = Duration::from_millis(600);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_millis(200);
+const TLS_CONNECT_TIMEOUT: Duration = Duration::from_millis(600);
 /// A snapshot's transfer is given up if no part was sent for this long. Its installation may take as long after the
 /// last part.
-pub(super) const SNAPSHOT: Duration = Duration::from_secs(600);
+pub(super) const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a peer may take until it sends the first rows of history.
-const HISTORY: Duration = Duration::from_secs(5);
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a read index may take: the leader asks a quorum for it.
-pub(super) const READ_INDEX: Duration = Duration::from_secs(1);
+pub(super) const READ_INDEX_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a replica may take to identify itself.
-const IDENTIFY: Duration = Duration::from_millis(500);
+const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an introduction may take. The receiver checks whether another process has the caller's id, which takes up
-/// to `acquaintance::SILENT`.
-const INTRODUCE: Duration = Duration::from_secs(5);
+/// to `acquaintance::PROBE_TIMEOUT`.
+const INTRODUCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a replica may take to get other keys from a third one.
-const RENEW: Duration = Duration::from_secs(10);
+const RENEW_TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of a test message, which no link carries in one packet, and how long its answer may take.
-const LARGE: usize = 100 << 10;
-const TRIAL: Duration = Duration::from_secs(2);
+const MTU_PROBE_BYTES: usize = 100 << 10;
+const MTU_PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often an idle connection is probed, so that `sockets` notices a dead link.
-const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(2);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const STREAM_WINDOW: u32 = 8 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lane {
+pub(super) enum TrafficClass {
     Log,
     Control,
     Snapshot,
@@ -80,16 +81,16 @@ pub(super) enum Lane {
     Trial,
 }
 
-pub(super) type Client = PeerClient<InterceptedService<Channel, Stamp>>;
+pub(super) type Client = PeerClient<InterceptedService<Channel, MetadataInterceptor>>;
 
 /// Adds metadata to each call: the replica that it is meant for, and the caller.
 #[derive(Clone)]
-pub struct Stamp {
+pub struct MetadataInterceptor {
     replica: AsciiMetadataValue,
     sender: Arc<Vec<(&'static str, AsciiMetadataValue)>>,
 }
 
-impl Interceptor for Stamp {
+impl Interceptor for MetadataInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         request.metadata_mut().insert(REPLICA, self.replica.clone());
         for (key, value) in &*self.sender {
@@ -100,7 +101,7 @@ impl Interceptor for Stamp {
 }
 
 /// What another replica reports about its program.
-pub struct Program {
+pub struct PeerVersion {
     /// The highest feature level that it knows.
     pub level: u16,
     /// Whether its join token differs from this replica's.
@@ -108,7 +109,7 @@ pub struct Program {
 }
 
 /// This replica's addresses, and the metadata that identifies it in its calls.
-struct Own {
+struct LocalPeer {
     peer: Peer,
     sender: Arc<Vec<(&'static str, AsciiMetadataValue)>>,
 }
@@ -117,16 +118,16 @@ struct Own {
 #[derive(Clone)]
 pub struct Pool {
     me: u64,
-    own: Arc<Mutex<Own>>,
+    own: Arc<Mutex<LocalPeer>>,
     /// Random number of this run of the program; see `book`.
     process: u64,
-    channels: Arc<Mutex<BTreeMap<(String, Lane), Channel>>>,
-    book: Arc<Mutex<Book>>,
+    channels: Arc<Mutex<BTreeMap<(String, TrafficClass), Channel>>>,
+    book: Arc<Mutex<AddressBook>>,
     strangers: Arc<Notify>,
     /// While set, this replica sends neither entries nor heartbeats, so that the others elect a leader.
     pub(super) silent: Arc<AtomicBool>,
-    pub ballot: Ballot,
-    pub roll_call: RollCall,
+    pub ballot: ElectionPacer,
+    pub roll_call: QuorumCheck,
     /// `None` in an open cluster.
     tls: Option<Tls>,
     /// Serves all connections, whichever task asks for one first: a busy API must not delay heartbeats.
@@ -148,14 +149,14 @@ impl Pool {
         }
         Self {
             me,
-            own: Arc::new(Mutex::new(Own { peer: own, sender: Arc::new(sender) })),
+            own: Arc::new(Mutex::new(LocalPeer { peer: own, sender: Arc::new(sender) })),
             process,
             channels: Arc::default(),
             book: Arc::default(),
             strangers: Arc::default(),
             silent: Arc::default(),
-            ballot: Ballot::default(),
-            roll_call: RollCall::default(),
+            ballot: ElectionPacer::default(),
+            roll_call: QuorumCheck::default(),
             tls,
             runtime: Handle::current(),
         }
@@ -176,7 +177,7 @@ impl Pool {
             let mut own = locked(&self.own);
             let mut sender: Vec<_> = own.sender.iter().filter(|(key, _)| *key != AT).cloned().collect();
             sender.extend(MetadataValue::try_from(place.peer_addr.as_str()).ok().map(|at| (AT, at)));
-            *own = Own { peer: place, sender: Arc::new(sender) };
+            *own = LocalPeer { peer: place, sender: Arc::new(sender) };
         }
         self.strangers.notify_one();
     }
@@ -186,23 +187,23 @@ impl Pool {
     }
 
     /// Reads or changes the book of the replicas' addresses.
-    pub fn with_book<T>(&self, work: impl FnOnce(&mut Book) -> T) -> T {
+    pub fn with_book<T>(&self, work: impl FnOnce(&mut AddressBook) -> T) -> T {
         work(&mut self.book.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Notified when a peer does not know this replica, or when one was found at another address.
-    pub fn strangers(&self) -> &Notify {
+    pub fn discovery_needed(&self) -> &Notify {
         &self.strangers
     }
 
     /// A client for a replica at its known address. `noted` is the address for a replica that the book does not have
     /// yet.
-    pub(super) fn client(&self, to: u64, noted: &str, lane: Lane) -> Result<Client, Status> {
+    pub(super) fn client(&self, to: u64, noted: &str, lane: TrafficClass) -> Result<Client, Status> {
         let addr = self.with_book(|book| book.peer(to).map(|peer| peer.peer_addr.clone()));
         self.client_at(to, addr.as_deref().unwrap_or(noted), lane)
     }
 
-    fn client_at(&self, to: u64, addr: &str, lane: Lane) -> Result<Client, Status> {
+    fn client_at(&self, to: u64, addr: &str, lane: TrafficClass) -> Result<Client, Status> {
         let channel = {
             let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
             match channels.get(&(addr.to_owned(), lane)) {
@@ -215,36 +216,36 @@ impl Pool {
                 }
             }
         };
-        let stamp = Stamp { replica: to.into(), sender: locked(&self.own).sender.clone() };
+        let stamp = MetadataInterceptor { replica: to.into(), sender: locked(&self.own).sender.clone() };
         let client = PeerClient::with_interceptor(channel, stamp);
         Ok(client.max_decoding_message_size(MAX_MESSAGE).max_encoding_message_size(MAX_MESSAGE))
     }
 
     /// Asks the leader for a read index: a read that began before this call must wait until it is applied.
     pub async fn read_index(&self, leader: u64, peer: &Peer) -> Result<u64, Status> {
-        let mut client = self.client(leader, &peer.peer_addr, Lane::Control)?;
-        let reply = within(READ_INDEX, client.read_index(ReadIndexRequest {})).await?;
+        let mut client = self.client(leader, &peer.peer_addr, TrafficClass::Control)?;
+        let reply = with_timeout(READ_INDEX_TIMEOUT, client.read_index(ReadIndexRequest {})).await?;
         Ok(reply.into_inner().index)
     }
 
     /// Asks a peer about its program.
-    pub async fn program(&self, of: u64, peer: &Peer) -> Result<Program, Status> {
-        let mut client = self.client(of, &peer.peer_addr, Lane::Control)?;
-        match within(READ_INDEX, client.known_level(KnownLevelRequest {})).await {
+    pub async fn program(&self, of: u64, peer: &Peer) -> Result<PeerVersion, Status> {
+        let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
+        match with_timeout(READ_INDEX_TIMEOUT, client.known_level(KnownLevelRequest {})).await {
             Ok(reply) => {
                 let KnownLevelReply { level, other_token } = reply.into_inner();
-                Ok(Program { level: u16::try_from(level).unwrap_or(u16::MAX), other_token })
+                Ok(PeerVersion { level: u16::try_from(level).unwrap_or(u16::MAX), other_token })
             }
             // The first release does not have this call.
-            Err(status) if status.code() == Code::Unimplemented => Ok(Program { level: 1, other_token: false }),
+            Err(status) if status.code() == Code::Unimplemented => Ok(PeerVersion { level: 1, other_token: false }),
             Err(status) => Err(status),
         }
     }
 
     /// Asks a peer for its newest membership; `None` if its program is too old to tell.
     pub async fn membership(&self, of: u64, peer: &Peer) -> Result<Option<StoredMembership>, Status> {
-        let mut client = self.client(of, &peer.peer_addr, Lane::Control)?;
-        match within(READ_INDEX, client.membership(MembershipRequest {})).await {
+        let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
+        match with_timeout(READ_INDEX_TIMEOUT, client.membership(MembershipRequest {})).await {
             Ok(reply) => wire::open(reply.into_inner()).map(Some).map_err(|err| Status::data_loss(err.to_string())),
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(status),
@@ -253,36 +254,36 @@ impl Pool {
 
     /// Asks a replica for its keys, or orders it to use others.
     pub async fn renew(&self, of: u64, peer: &Peer, order: KeysOrder) -> Result<KeysHeld, Status> {
-        let mut client = self.client(of, &peer.peer_addr, Lane::Control)?;
-        let limit = if order.stage() == KeyStage::Unknown { READ_INDEX } else { RENEW };
-        Ok(within(limit, client.renew(order)).await?.into_inner())
+        let mut client = self.client(of, &peer.peer_addr, TrafficClass::Control)?;
+        let limit = if order.stage() == KeyStage::Unknown { READ_INDEX_TIMEOUT } else { RENEW_TIMEOUT };
+        Ok(with_timeout(limit, client.renew(order)).await?.into_inner())
     }
 
     /// Asks the replica at an address for its process.
     pub async fn identify(&self, id: u64, addr: &str) -> Result<IdentifyReplicaReply, Status> {
-        let mut client = self.client_at(id, addr, Lane::Control)?;
-        Ok(within(IDENTIFY, client.identify(IdentifyReplicaRequest {})).await?.into_inner())
+        let mut client = self.client_at(id, addr, TrafficClass::Control)?;
+        Ok(with_timeout(IDENTIFY_TIMEOUT, client.identify(IdentifyReplicaRequest {})).await?.into_inner())
     }
 
     /// Whether replica `id` is at an address, for programs without [`Pool::identify`]. They refuse calls that are meant
     /// for another replica.
     pub async fn is_at(&self, id: u64, addr: &str) -> Result<bool, Status> {
-        let mut client = self.client_at(id, addr, Lane::Control)?;
-        let asked = within(READ_INDEX, client.read_index(ReadIndexRequest {})).await;
+        let mut client = self.client_at(id, addr, TrafficClass::Control)?;
+        let asked = with_timeout(READ_INDEX_TIMEOUT, client.read_index(ReadIndexRequest {})).await;
         Ok(asked.err().is_none_or(|status| status.code() != Code::FailedPrecondition))
     }
 
     /// Whether a message larger than any packet reaches a replica.
     pub async fn try_large(&self, to: u64) -> bool {
-        let request = TryLargeRequest { padding: vec![0; LARGE].into() };
-        let Ok(mut client) = self.client(to, "", Lane::Trial) else { return false };
-        within(TRIAL, client.try_large(request)).await.is_ok()
+        let request = TryLargeRequest { padding: vec![0; MTU_PROBE_BYTES].into() };
+        let Ok(mut client) = self.client(to, "", TrafficClass::Trial) else { return false };
+        with_timeout(MTU_PROBE_TIMEOUT, client.try_large(request)).await.is_ok()
     }
 
     /// The replicas that replica `id` reaches with such a message.
     pub async fn whom_reaches(&self, id: u64) -> BTreeSet<u64> {
-        let Ok(mut client) = self.client(id, "", Lane::Control) else { return BTreeSet::new() };
-        let asked = within(TRIAL * 2, client.try_large(TryLargeRequest::default())).await;
+        let Ok(mut client) = self.client(id, "", TrafficClass::Control) else { return BTreeSet::new() };
+        let asked = with_timeout(MTU_PROBE_TIMEOUT * 2, client.try_large(TryLargeRequest::default())).await;
         asked.map(|reply| reply.into_inner().reached.into_iter().collect()).unwrap_or_default()
     }
 
@@ -293,10 +294,10 @@ impl Pool {
 
     /// Tells a replica this one's addresses.
     pub async fn introduce(&self, to: u64) -> Result<IntroductionReply, Status> {
-        let mut client = self.client(to, "", Lane::Control)?;
+        let mut client = self.client(to, "", TrafficClass::Control)?;
         let Peer { peer_addr, api_addr } = self.own();
         let introduction = Introduction { replica_id: self.me, process: self.process, peer_addr, api_addr };
-        Ok(within(INTRODUCE, client.introduce(introduction)).await?.into_inner())
+        Ok(with_timeout(INTRODUCE_TIMEOUT, client.introduce(introduction)).await?.into_inner())
     }
 
     /// Asks a peer for a snapshot that holds entry `at_least`. The peer may have to write it first.
@@ -306,15 +307,15 @@ impl Pool {
         peer: &Peer,
         at_least: u64,
     ) -> Result<Streaming<SnapshotPart>, Status> {
-        let mut client = self.client(from, &peer.peer_addr, Lane::Snapshot)?;
+        let mut client = self.client(from, &peer.peer_addr, TrafficClass::Snapshot)?;
         let request = FetchSnapshotRequest { at_least };
-        Ok(within(SNAPSHOT, client.fetch_snapshot(request)).await?.into_inner())
+        Ok(with_timeout(SNAPSHOT_TIMEOUT, client.fetch_snapshot(request)).await?.into_inner())
     }
 
     /// Asks a peer for its history rows of these jobs.
     pub async fn fetch_history(&self, from: u64, peer: &Peer, jobs: Vec<u64>) -> Result<Streaming<HistoryRow>, Status> {
-        let mut client = self.client(from, &peer.peer_addr, Lane::Snapshot)?;
-        Ok(within(HISTORY, client.fetch_history(FetchHistoryRequest { jobs })).await?.into_inner())
+        let mut client = self.client(from, &peer.peer_addr, TrafficClass::Snapshot)?;
+        Ok(with_timeout(HISTORY_TIMEOUT, client.fetch_history(FetchHistoryRequest { jobs })).await?.into_inner())
     }
 }
 
@@ -322,15 +323,15 @@ fn connect_lazy(addr: &str, tls: Option<Tls>) -> Result<Channel, Status> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|err| Status::invalid_argument(format!("peer address {addr:?}: {err}")))?;
     let endpoint = endpoint
-        .connect_timeout(if tls.is_some() { CONNECT_ENCRYPTED } else { CONNECT })
-        .http2_keep_alive_interval(KEEP_ALIVE_EVERY)
+        .connect_timeout(if tls.is_some() { TLS_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT })
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     Ok(sockets::connect_lazy(endpoint, tls))
 }
 
-pub(super) async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+pub(super) async fn with_timeout<T>(limit: Duration, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     match tokio::time::timeout(limit, call).await {
         Ok(answer) => answer,
         Err(_) => Err(Status::deadline_exceeded(format!("no answer within {} ms", limit.as_millis()))),
@@ -353,7 +354,7 @@ mod tests {
         let listener = of_raft.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
         let peer = Peer { peer_addr: listener.local_addr().unwrap().to_string(), api_addr: String::new() };
         let pool = of_raft.block_on(async { Pool::new(1, "00", peer.clone(), &Secret::default(), None) });
-        stands_still.block_on(async { pool.client(2, &peer.peer_addr, Lane::Control).map(drop) }).unwrap();
+        stands_still.block_on(async { pool.client(2, &peer.peer_addr, TrafficClass::Control).map(drop) }).unwrap();
         of_raft.block_on(async {
             tokio::spawn(async move { pool.program(2, &peer).await.map(drop) });
             tokio::time::timeout(Duration::from_secs(10), listener.accept()).await.expect("it connects").unwrap();

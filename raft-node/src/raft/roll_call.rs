@@ -18,31 +18,31 @@ pub struct Round(u64);
 
 /// By which leadership a request was sent, and when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Asked {
+pub(super) struct SentRequest {
     leader: LeaderId,
     round: Round,
 }
 
 /// Clones share the answers.
 #[derive(Clone, Default)]
-pub struct RollCall {
+pub struct QuorumCheck {
     begun: Arc<AtomicU64>,
     /// The newest request that each replica has answered.
-    answered: watch::Sender<BTreeMap<u64, Asked>>,
+    answered: watch::Sender<BTreeMap<u64, SentRequest>>,
 }
 
-impl RollCall {
+impl QuorumCheck {
     pub fn begin(&self) -> Round {
         Round(self.begun.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
     /// Call it before the request leaves.
-    pub(super) fn ask(&self, leader: LeaderId) -> Asked {
-        Asked { leader, round: Round(self.begun.load(Ordering::SeqCst)) }
+    pub(super) fn start_request(&self, leader: LeaderId) -> SentRequest {
+        SentRequest { leader, round: Round(self.begun.load(Ordering::SeqCst)) }
     }
 
     /// Notes that the replica has answered, and knew of no later leader then.
-    pub(super) fn hear(&self, replica: u64, asked: Asked) {
+    pub(super) fn record_response(&self, replica: u64, asked: SentRequest) {
         self.answered.send_if_modified(|answered| {
             let is_newer = answered.get(&replica) < Some(&asked);
             if is_newer {
@@ -55,8 +55,8 @@ impl RollCall {
     /// Waits until a majority of each set of voters has answered this leadership since the round began. The leader
     /// counts without an answer.
     pub async fn majority(&self, leader: LeaderId, since: Round, voters: &[BTreeSet<u64>]) {
-        let is_enough = |answered: &BTreeMap<u64, Asked>| {
-            let is_fresh = |asked: &Asked| asked.leader == leader && asked.round >= since;
+        let is_enough = |answered: &BTreeMap<u64, SentRequest>| {
+            let is_fresh = |asked: &SentRequest| asked.leader == leader && asked.round >= since;
             let counts = |replica: &&u64| **replica == leader.node_id || answered.get(replica).is_some_and(is_fresh);
             voters.iter().all(|set| set.iter().filter(counts).count() > set.len() / 2)
         };
@@ -73,40 +73,40 @@ mod tests {
 
     const LEADER: LeaderId = LeaderId { term: 5, node_id: 1 };
 
-    fn has_majority(roll: &RollCall, since: Round, voters: &[&[u64]]) -> bool {
+    fn has_majority(roll: &QuorumCheck, since: Round, voters: &[&[u64]]) -> bool {
         let voters: Vec<BTreeSet<u64>> = voters.iter().map(|set| set.iter().copied().collect()).collect();
         roll.majority(LEADER, since, &voters).now_or_never().is_some()
     }
 
     #[test]
     fn an_answer_counts_for_the_rounds_that_began_before_its_request() {
-        let roll = RollCall::default();
-        let early = roll.ask(LEADER);
+        let roll = QuorumCheck::default();
+        let early = roll.start_request(LEADER);
         let round = roll.begin();
-        roll.hear(2, early);
+        roll.record_response(2, early);
         assert!(!has_majority(&roll, round, &[&[1, 2, 3]]));
-        roll.hear(2, roll.ask(LEADER));
+        roll.record_response(2, roll.start_request(LEADER));
         // Heartbeats overtake appends.
-        roll.hear(2, early);
+        roll.record_response(2, early);
         assert!(has_majority(&roll, round, &[&[1, 2, 3]]));
         assert!(!has_majority(&roll, roll.begin(), &[&[1, 2, 3]]));
     }
 
     #[test]
     fn answers_to_another_leadership_of_this_replica_do_not_count() {
-        let roll = RollCall::default();
+        let roll = QuorumCheck::default();
         let round = roll.begin();
-        roll.hear(2, roll.ask(LeaderId { term: 4, ..LEADER }));
-        roll.hear(3, roll.ask(LeaderId { term: 7, ..LEADER }));
+        roll.record_response(2, roll.start_request(LeaderId { term: 4, ..LEADER }));
+        roll.record_response(3, roll.start_request(LeaderId { term: 7, ..LEADER }));
         assert!(!has_majority(&roll, round, &[&[1, 2, 3]]));
     }
 
     #[test]
     fn each_set_of_voters_needs_a_majority_of_its_own_members() {
-        let roll = RollCall::default();
+        let roll = QuorumCheck::default();
         let round = roll.begin();
         assert!(has_majority(&roll, round, &[&[1]]));
-        roll.hear(2, roll.ask(LEADER));
+        roll.record_response(2, roll.start_request(LEADER));
         assert!(has_majority(&roll, round, &[&[1, 2, 3], &[1, 2]]));
         for voters in [&[&[1, 2, 3][..], &[1, 3, 4]][..], &[&[1, 2, 3, 4]], &[&[2, 3, 4]]] {
             assert!(!has_majority(&roll, round, voters), "{voters:?}");

@@ -23,27 +23,27 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Raft;
-use super::acquaintance::Acquaintance;
-use super::copy::Caution;
+use super::acquaintance::PeerDiscovery;
+use super::copy::CopyGuard;
 use super::machine::Shared;
 use super::narrow;
-use super::parts::{HISTORY_JOBS, file_parts, is_whole, receive_files, written};
+use super::parts::{MAX_HISTORY_JOBS, file_parts, is_whole, receive_files, written};
 use super::pool::{AT, FROM, PROCESS};
 use super::types::{LogId, Peer, SnapshotFiles, TypeConfig, Vote};
-use super::wire::{self, AppendAnswer, SnapshotHeader, Wire};
+use super::wire::{self, AppendResponse, SnapshotHeader, Wire};
 use crate::clocks::wall_ms;
 use crate::log::storage::to_id;
 use crate::log::{LogError, LogReader};
 use crate::read::Reads;
-use crate::renewal::Renewal;
+use crate::renewal::KeyRotation;
 use crate::runtime::blocking;
 
 /// Rows of history that may wait for the network.
-const ROWS_QUEUED: usize = 64;
+const MAX_QUEUED_ROWS: usize = 64;
 /// How long a snapshot may take to be written on request.
-const SNAPSHOT_MADE: Duration = Duration::from_secs(120);
+const SNAPSHOT_BUILD_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time between two requests for it.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The service of one replica.
 pub struct PeerService {
@@ -53,10 +53,10 @@ pub struct PeerService {
     pub replica: String,
     pub join_token: Secret,
     pub shared: Arc<Shared>,
-    pub caution: Caution,
+    pub caution: CopyGuard,
     pub log: LogReader,
-    pub acquaintance: Acquaintance,
-    pub renewal: Arc<Renewal>,
+    pub acquaintance: PeerDiscovery,
+    pub renewal: Arc<KeyRotation>,
 }
 
 impl PeerService {
@@ -114,7 +114,7 @@ impl proto::v1::peer_server::Peer for PeerService {
             std::future::ready(agrees)
         });
         let answers = self.raft.stream_append(requests).map(|answer| match answer {
-            Ok(answer) => Ok(wire::seal(&AppendAnswer(answer))),
+            Ok(answer) => Ok(wire::seal(&AppendResponse(answer))),
             Err(fatal) => Err(stopped(fatal)),
         });
         Ok(Response::new(answers.boxed()))
@@ -212,9 +212,9 @@ impl proto::v1::peer_server::Peer for PeerService {
     async fn introduce(&self, request: Request<Introduction>) -> Result<Response<IntroductionReply>, Status> {
         let Introduction { replica_id, process, peer_addr, api_addr } = request.into_inner();
         let claimed = Peer { peer_addr, api_addr };
-        self.caution.hear(replica_id, claimed.clone());
+        self.caution.record_caller(replica_id, claimed.clone());
         let shut = self.acquaintance.finds_shut(replica_id, &claimed.api_addr);
-        let met = self.acquaintance.meet(replica_id, Some(process), &claimed).await;
+        let met = self.acquaintance.verify_address(replica_id, Some(process), &claimed).await;
         let moved = self.acquaintance.moved();
         Ok(Response::new(IntroductionReply { wall_unix_ms: wall_ms(), shut, moved, ..met }))
     }
@@ -225,7 +225,7 @@ impl proto::v1::peer_server::Peer for PeerService {
         }
         let pool = self.acquaintance.pool();
         let members = pool.with_book(|book| book.ids());
-        Ok(Response::new(TryLargeReply { reached: narrow::reached(pool, members).await.into_iter().collect() }))
+        Ok(Response::new(TryLargeReply { reached: narrow::reachable_peers(pool, members).await.into_iter().collect() }))
     }
 
     async fn renew(&self, request: Request<KeysOrder>) -> Result<Response<KeysHeld>, Status> {
@@ -250,12 +250,12 @@ impl proto::v1::peer_server::Peer for PeerService {
         request: Request<FetchHistoryRequest>,
     ) -> Result<Response<Self::FetchHistoryStream>, Status> {
         let jobs = request.into_inner().jobs;
-        if jobs.len() > HISTORY_JOBS {
-            let what = format!("{} jobs are asked for, at most {HISTORY_JOBS} at once", jobs.len());
+        if jobs.len() > MAX_HISTORY_JOBS {
+            let what = format!("{} jobs are asked for, at most {MAX_HISTORY_JOBS} at once", jobs.len());
             return Err(Status::invalid_argument(what));
         }
         let image = self.shared.image().ok_or_else(|| stopped("a snapshot is being installed"))?;
-        let (rows, queue) = mpsc::channel(ROWS_QUEUED);
+        let (rows, queue) = mpsc::channel(MAX_QUEUED_ROWS);
         let state = self.shared.state();
         tokio::task::spawn_blocking(move || send_rows(&state, &image, jobs, &rows));
         Ok(Response::new(ReceiverStream::new(queue).map(Ok).boxed()))
@@ -303,13 +303,13 @@ pub async fn snapshot_of(raft: &Raft, shared: &Shared, at_least: u64) -> Result<
             // repeated.
             raft.trigger().snapshot().await.map_err(stopped)?;
             let reached = marks.wait_for(|marks| marks.newest_snapshot.is_some_and(|index| index >= at_least));
-            if tokio::time::timeout(ASK_AGAIN, reached).await.is_ok() {
+            if tokio::time::timeout(SNAPSHOT_RETRY_INTERVAL, reached).await.is_ok() {
                 return Ok(());
             }
         }
     };
     let late = || Status::unavailable("no snapshot was made in time");
-    tokio::time::timeout(SNAPSHOT_MADE, made).await.unwrap_or_else(|_| Err(late()))?;
+    tokio::time::timeout(SNAPSHOT_BUILD_TIMEOUT, made).await.unwrap_or_else(|_| Err(late()))?;
     newest().ok_or_else(late)
 }
 

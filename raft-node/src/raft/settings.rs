@@ -5,26 +5,27 @@ use openraft::{Config, SnapshotPolicy};
 use planted::{Bug, planted};
 
 /// Time between two heartbeats of the leader, in ms.
-pub const HEARTBEAT_MS: u64 = 50;
-/// A follower campaigns after the leader's lease (`ELECTION_MAX_MS`) and a random time in this range, in ms. So a new
-/// leader is elected within ~600 ms of the old one's death, and a disk that is slow for 100 ms causes no election.
-pub const ELECTION_MIN_MS: u64 = 150;
-pub const ELECTION_MAX_MS: u64 = 300;
+pub const HEARTBEAT_INTERVAL_MS: u64 = 50;
+/// A follower campaigns after the leader's lease (`MAX_ELECTION_TIMEOUT_MS`) and a random time in this range, in ms. So
+/// a new leader is elected within ~600 ms of the old one's death, and a disk that is slow for 100 ms causes no
+/// election.
+pub const MIN_ELECTION_TIMEOUT_MS: u64 = 150;
+pub const MAX_ELECTION_TIMEOUT_MS: u64 = 300;
 /// A snapshot is made after this many log entries, or after [`SNAPSHOT_BYTES`] of them.
 pub const SNAPSHOT_ENTRIES: u64 = 50_000;
 /// Bytes of log after which a snapshot is made.
 pub const SNAPSHOT_BYTES: u64 = 256 << 20;
 /// Most entries in one append to a follower. The log ends one after 1 MiB and an entry, which has at most 2 MiB.
-pub const APPEND_ENTRIES: u64 = 64;
+pub const MAX_APPEND_ENTRIES: u64 = 64;
 
 /// The settings of a replica. `snapshot_entries` is [`SNAPSHOT_ENTRIES`] by default.
 pub fn config(cluster: &str, snapshot_entries: u64) -> Result<Config, openraft::ConfigError> {
     let config = Config {
         cluster_name: cluster.to_owned(),
-        heartbeat_interval: HEARTBEAT_MS,
-        election_timeout_min: ELECTION_MIN_MS,
-        election_timeout_max: ELECTION_MAX_MS,
-        max_payload_entries: APPEND_ENTRIES,
+        heartbeat_interval: HEARTBEAT_INTERVAL_MS,
+        election_timeout_min: MIN_ELECTION_TIMEOUT_MS,
+        election_timeout_max: MAX_ELECTION_TIMEOUT_MS,
+        max_payload_entries: MAX_APPEND_ENTRIES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(snapshot_entries),
         // openraft must not purge by itself: the log may be purged only below the persisted image, too
         // (`Marks::purgeable`).

@@ -14,21 +14,21 @@ use super::upkeep::step_down_while;
 use crate::sockets::opens;
 
 /// A connection that takes longer fails for clients, too.
-const OPENS: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A second try gets more time, since the testing machine may be the busy one.
-const OPENS_LATE: Duration = Duration::from_secs(3);
+const RETRY_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of the last test of each replica's port. Clones share it.
 #[derive(Clone, Default)]
-pub struct Ports(Arc<Mutex<BTreeMap<u64, Port>>>);
+pub struct PortProbes(Arc<Mutex<BTreeMap<u64, PortStatus>>>);
 
 #[derive(Clone, Copy, Default)]
-struct Port {
+struct PortStatus {
     is_shut: bool,
     is_tried: bool,
 }
 
-impl Ports {
+impl PortProbes {
     /// The result of the last test; begins another one.
     pub fn is_shut(&self, id: u64, addr: &str) -> bool {
         let mut ports = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -36,9 +36,9 @@ impl Ports {
         if !std::mem::replace(&mut port.is_tried, true) {
             let (all, addr) = (self.clone(), addr.to_owned());
             tokio::spawn(async move {
-                let is_shut = !opens(&addr, OPENS).await && !opens(&addr, OPENS_LATE).await;
+                let is_shut = !opens(&addr, CONNECT_TIMEOUT).await && !opens(&addr, RETRY_CONNECT_TIMEOUT).await;
                 let mut ports = all.0.lock().unwrap_or_else(PoisonError::into_inner);
-                ports.insert(id, Port { is_shut, is_tried: false });
+                ports.insert(id, PortStatus { is_shut, is_tried: false });
             });
         }
         port.is_shut
@@ -48,7 +48,7 @@ impl Ports {
 /// While all other replicas find this one's port closed, hands leadership over to a replica whose port is open.
 pub async fn step_down(raft: Raft, pool: Pool, shut: watch::Receiver<bool>) {
     let is_open = async |to| match pool.with_book(|book| book.peer(to).cloned()) {
-        Some(next) => opens(&next.api_addr, OPENS).await,
+        Some(next) => opens(&next.api_addr, CONNECT_TIMEOUT).await,
         None => false,
     };
     let tell = |to| {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use statemachine::Outcome;
 
-use super::made::Made;
+use super::made::SubmittedJob;
 
 /// A finished snapshot on this machine, which openraft passes from the state machine to the network.
 pub use statemachine::storage::Snapshot as SnapshotFiles;
@@ -30,7 +30,7 @@ pub struct ApplyReply {
     pub revision: u64,
     /// One for each outcome, on the replica that has proposed the entry.
     #[serde(skip)]
-    pub made: Vec<Option<Made>>,
+    pub made: Vec<Option<SubmittedJob>>,
 }
 
 /// A replica's addresses.

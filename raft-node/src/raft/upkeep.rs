@@ -15,23 +15,23 @@ use super::machine::Shared;
 use super::pool::Pool;
 use super::settings::SNAPSHOT_BYTES;
 use super::types::{Peer, TypeConfig};
-use crate::identity::{Home, Identity, Stage};
+use crate::identity::{DataDir, Identity, Stage};
 use crate::log::LogReader;
 use crate::peers;
 use crate::runtime::blocking;
 
 /// Time between tries while another change is being committed.
-const IN_PROGRESS: Duration = Duration::from_millis(20);
+const CHANGE_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Time between two checks of the members, and of the disk.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A learner that lacks fewer entries than this has caught up: they are a moment's load.
-const CAUGHT_UP: u64 = 1_000;
+const MAX_LEARNER_LAG: u64 = 1_000;
 /// A disk that made nothing durable for this long is stuck; slow disks take a second.
-const STUCK: Duration = Duration::from_secs(5);
+const DISK_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A replica that has not answered for this long does not count as alive: three election timeouts.
-pub const ALIVE: Duration = Duration::from_millis(900);
+pub const LIVENESS_TIMEOUT: Duration = Duration::from_millis(900);
 /// A membership change is given up after this time. It may still happen later.
-pub const CHANGE: Duration = Duration::from_secs(10);
+pub const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Purges the log and makes snapshots as the state machine's marks move, until openraft stops.
 pub async fn keep_log_short(raft: Raft, shared: Arc<Shared>) {
@@ -79,13 +79,13 @@ pub async fn outlive_emptied(raft: Raft, shared: Arc<Shared>, mut emptied: watch
         if asked.is_err() {
             return;
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Changes of the membership, one at a time. Clones share the turn.
 #[derive(Clone)]
-pub struct Changes {
+pub struct MembershipChanges {
     raft: Raft,
     pool: Pool,
     turn: Arc<Mutex<()>>,
@@ -98,7 +98,7 @@ pub enum ChangeError {
     Raft(RaftError<TypeConfig, ClientWriteError<TypeConfig>>),
 }
 
-impl Changes {
+impl MembershipChanges {
     pub fn new(raft: Raft, pool: Pool) -> Self {
         Self { raft, pool, turn: Arc::default() }
     }
@@ -117,18 +117,18 @@ impl Changes {
                     // A change that an earlier leader began is still being committed.
                     Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                         ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
-                    ))) => tokio::time::sleep(IN_PROGRESS).await,
+                    ))) => tokio::time::sleep(CHANGE_RETRY_DELAY).await,
                     made => return made.map(|_| ()).map_err(ChangeError::Raft),
                 }
             }
         };
-        tokio::time::timeout(CHANGE, made).await.unwrap_or(Err(ChangeError::Late))
+        tokio::time::timeout(CHANGE_TIMEOUT, made).await.unwrap_or(Err(ChangeError::Late))
     }
 
     /// While this replica leads: completes changes that an earlier leader left half done, promotes learners that have
     /// caught up, and writes members' new addresses into the membership.
     pub async fn look_after_members(self) {
-        let mut look = tokio::time::interval(LOOK);
+        let mut look = tokio::time::interval(POLL_INTERVAL);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             look.tick().await;
@@ -157,14 +157,14 @@ impl Changes {
     }
 }
 
-impl Changes {
+impl MembershipChanges {
     /// New addresses that the leader must write into the membership.
     fn moved(&self, metrics: &RaftMetrics<TypeConfig>) -> BTreeMap<u64, Peer> {
         let membership = metrics.membership_config.membership();
         if metrics.state != ServerState::Leader || metrics.membership_config != metrics.committed_membership_config {
             return BTreeMap::new();
         }
-        let mut moved = self.pool.with_book(|book| book.news());
+        let mut moved = self.pool.with_book(|book| book.changed_addresses());
         moved.retain(|id, peer| membership.get_node(id).is_some_and(|noted| noted != peer));
         moved
     }
@@ -185,7 +185,7 @@ fn caught_up_learner(metrics: &RaftMetrics<TypeConfig>) -> Option<u64> {
     let (replication, last) = (metrics.replication.as_ref()?, metrics.last_log_index?);
     metrics.membership_config.membership().learner_ids().find(|id| {
         let matched = replication.get(id).copied().flatten();
-        matched.is_some_and(|matched| matched.index + CAUGHT_UP >= last) && is_alive(metrics, *id)
+        matched.is_some_and(|matched| matched.index + MAX_LEARNER_LAG >= last) && is_alive(metrics, *id)
     })
 }
 
@@ -195,7 +195,7 @@ pub fn is_alive(metrics: &RaftMetrics<TypeConfig>, id: u64) -> bool {
         return true;
     }
     let heard = metrics.heartbeat.as_ref().and_then(|heard| heard.get(&id).copied().flatten());
-    heard.is_some_and(|heard| heard.elapsed() < ALIVE)
+    heard.is_some_and(|heard| heard.elapsed() < LIVENESS_TIMEOUT)
 }
 
 /// The live voter that has most of the log, except this replica.
@@ -240,10 +240,10 @@ pub async fn step_down_while<F: Future<Output = bool>>(
     fits: impl Fn(u64) -> F,
     tell: impl Fn(u64),
 ) {
-    let mut stays = Stays::default();
+    let mut stays = TransferBackoff::default();
     loop {
         if !*reason.borrow() {
-            stays = Stays::default();
+            stays = TransferBackoff::default();
         }
         if reason.wait_for(|holds| *holds).await.is_err() {
             return;
@@ -262,7 +262,7 @@ pub async fn step_down_while<F: Future<Output = bool>>(
                 return;
             }
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -270,9 +270,9 @@ pub async fn step_down_while<F: Future<Output = bool>>(
 /// hangs. The followers continue without this replica, which logs the reason.
 pub async fn step_down_when_stuck(raft: Raft, mut durable: watch::Receiver<Option<u64>>, full: watch::Receiver<bool>) {
     let mut since: Option<Instant> = None;
-    let mut stays = Stays::default();
+    let mut stays = TransferBackoff::default();
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let (to, last, is_over) = {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -284,11 +284,11 @@ pub async fn step_down_when_stuck(raft: Raft, mut durable: watch::Receiver<Optio
         }
         let moved = durable.has_changed().unwrap_or(false);
         if *durable.borrow_and_update() >= last || moved || *full.borrow() {
-            (since, stays) = (None, Stays::default());
+            (since, stays) = (None, TransferBackoff::default());
             continue;
         }
         let stuck = since.get_or_insert_with(Instant::now).elapsed();
-        if stuck >= STUCK && stays.is_over(Instant::now()) {
+        if stuck >= DISK_STALL_TIMEOUT && stays.is_over(Instant::now()) {
             tracing::error!(
                 seconds = stuck.as_secs(),
                 to,
@@ -307,15 +307,15 @@ pub async fn step_down_when_stuck(raft: Raft, mut durable: watch::Receiver<Optio
 /// How long a leader stays although another replica might do better. If none does, leadership comes back, so each stay
 /// is longer than the last.
 #[derive(Default)]
-pub struct Stays {
+pub struct TransferBackoff {
     /// When the present stay began, and how long it lasts.
     now: Option<(Instant, Duration)>,
     next: Duration,
 }
 
-impl Stays {
-    const FIRST: Duration = Duration::from_secs(2);
-    const LONGEST: Duration = Duration::from_secs(120);
+impl TransferBackoff {
+    const INITIAL_DELAY: Duration = Duration::from_secs(2);
+    const MAX_DELAY: Duration = Duration::from_secs(120);
 
     /// Asked repeatedly while the replica leads. When a stay is over, the next one begins, and lasts twice as long.
     pub fn is_over(&mut self, now: Instant) -> bool {
@@ -323,7 +323,7 @@ impl Stays {
         let over = now.duration_since(since) >= stay;
         if over {
             self.now = None;
-            self.next = (self.next * 2).clamp(Self::FIRST, Self::LONGEST);
+            self.next = (self.next * 2).clamp(Self::INITIAL_DELAY, Self::MAX_DELAY);
         }
         over
     }
@@ -333,7 +333,7 @@ impl Stays {
 /// then on an empty log means that entries were lost.
 pub async fn note_membership(
     raft: Raft,
-    home: Arc<Home>,
+    home: Arc<DataDir>,
     identity: Identity,
     mut durable: watch::Receiver<Option<u64>>,
 ) {
@@ -359,8 +359,8 @@ pub async fn note_membership(
 }
 
 /// Notes the group's members whenever they change.
-pub async fn note_members(raft: Raft, home: Arc<Home>) {
-    let mut noted = peers::noted(&home);
+pub async fn note_members(raft: Raft, home: Arc<DataDir>) {
+    let mut noted = peers::load_members(&home);
     let mut metrics = raft.metrics();
     loop {
         let changed = metrics.wait_until(|metrics| {
@@ -370,7 +370,7 @@ pub async fn note_members(raft: Raft, home: Arc<Home>) {
         let Ok(changed) = changed.await else { return };
         noted = members_of(&changed);
         let (home, members) = (home.clone(), noted.clone());
-        let written = blocking(move || peers::note(&home, &members)).await;
+        let written = blocking(move || peers::save_members(&home, &members)).await;
         if let Err(what) = written.map_err(|err| err.to_string()).and_then(|done| done.map_err(|err| err.to_string())) {
             tracing::warn!(what, "the members of the group were not noted");
         }
@@ -392,7 +392,7 @@ pub async fn stop_when_failed(raft: Raft, shared: Arc<Shared>) {
 /// Stops the replica once its log has stopped: openraft notices that only at its next write.
 pub async fn stop_with_log(log: LogReader, shared: Arc<Shared>) {
     loop {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         if let Some(why) = log.why_stopped() {
             return shared.fail(why.to_string());
         }

@@ -359,9 +359,9 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
 
 /// The answer to one append of a stream. Answers come in the order of the appends.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AppendAnswer(pub StreamAppendResult<TypeConfig>);
+pub struct AppendResponse(pub StreamAppendResult<TypeConfig>);
 
-impl Wire for AppendAnswer {
+impl Wire for AppendResponse {
     fn put(&self, out: &mut BytesMut) {
         match &self.0 {
             Ok(matched) => {
@@ -380,7 +380,7 @@ impl Wire for AppendAnswer {
     }
 
     fn read(from: &mut Bytes) -> Result<Self> {
-        Ok(AppendAnswer(match u8::read(from)? {
+        Ok(AppendResponse(match u8::read(from)? {
             0 => Ok(Option::read(from)?),
             1 => Err(StreamAppendError::Conflict(LogId::read(from)?)),
             2 => Err(StreamAppendError::HigherVote(Vote::read(from)?)),
@@ -486,7 +486,7 @@ mod tests {
             Err(StreamAppendError::Conflict(log_id(4, 5, 6))),
             Err(StreamAppendError::HigherVote(Vote::new(9, 9))),
         ] {
-            assert_eq!(decode::<AppendAnswer>(encode(&AppendAnswer(answer.clone()))), Ok(AppendAnswer(answer)));
+            assert_eq!(decode::<AppendResponse>(encode(&AppendResponse(answer.clone()))), Ok(AppendResponse(answer)));
         }
         let vote = VoteRequest::<TypeConfig> { vote: Vote::new(3, 1), last_log_id: None, leadership_transfer: true };
         assert_eq!(decode(encode(&vote)), Ok(vote));

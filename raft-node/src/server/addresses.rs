@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::options::ServerError;
-use crate::identity::{self, Home};
+use crate::identity::{self, DataDir};
 use crate::replica::Peer;
 use crate::small_files::ADDRESS_FILE;
 use crate::{address, peers};
@@ -34,7 +34,7 @@ pub(super) struct Addresses {
 
 /// One port's addresses at the last start.
 #[derive(Clone, Copy)]
-pub(super) struct Last<'a> {
+pub(super) struct PreviousAddresses<'a> {
     reached: &'a str,
     listens: &'a str,
     advertised: Option<bool>,
@@ -42,26 +42,26 @@ pub(super) struct Last<'a> {
 
 /// Where a replica listens on one port, and the host under which others reach it there, if that differs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct ListenAddress {
     pub(super) listen: String,
     pub(super) host: Option<String>,
     /// If it listens on all interfaces: the address that others were told at the last start.
     told: Option<IpAddr>,
 }
 
-impl Place {
+impl ListenAddress {
     /// Uses the given address, or else the last one together with the host under which others reached it.
     pub(super) fn find(
         given: Option<&String>,
         advertise: Option<&String>,
-        last: Option<Last<'_>>,
+        last: Option<PreviousAddresses<'_>>,
         default: &str,
     ) -> Self {
         let host = |addr: &str| addr.rsplit_once(':').map(|(host, _)| host.to_owned());
         let (listen, kept) = match (given, last) {
             (Some(given), _) => (given.clone(), None),
-            (None, Some(Last { reached, listens: "", .. })) => (reached.to_owned(), None),
-            (None, Some(Last { reached, listens, .. })) => {
+            (None, Some(PreviousAddresses { reached, listens: "", .. })) => (reached.to_owned(), None),
+            (None, Some(PreviousAddresses { reached, listens, .. })) => {
                 (listens.to_owned(), host(reached).filter(|it| Some(it) != host(listens).as_ref()))
             }
             (None, None) => (default.to_owned(), None),
@@ -74,7 +74,7 @@ impl Place {
     }
 
     /// The address at which others reach the port, given the address that the socket got.
-    pub(super) fn reached(&self, bound: &str) -> String {
+    pub(super) fn advertised(&self, bound: &str) -> String {
         match &self.host {
             Some(host) => with_host(host, bound),
             None => {
@@ -97,16 +97,16 @@ impl Addresses {
     }
 
     /// The last addresses of the API's port and of Raft's.
-    pub(super) fn both(&self) -> (Last<'_>, Last<'_>) {
+    pub(super) fn both(&self) -> (PreviousAddresses<'_>, PreviousAddresses<'_>) {
         let advertised = self.advertised;
-        let api = Last { reached: &self.api, listens: &self.listen_api, advertised };
-        (api, Last { reached: &self.peer, listens: &self.listen_peer, advertised })
+        let api = PreviousAddresses { reached: &self.api, listens: &self.listen_api, advertised };
+        (api, PreviousAddresses { reached: &self.peer, listens: &self.listen_peer, advertised })
     }
 }
 
 /// Refuses to join replicas on other machines from an address that leads them to themselves. Mostly `--listen` was
 /// forgotten.
-pub(super) async fn refuse_hidden(place: &Place, reached: &str, through: &[String]) -> Result<(), ServerError> {
+pub(super) async fn refuse_hidden(place: &ListenAddress, reached: &str, through: &[String]) -> Result<(), ServerError> {
     let is_hidden = place.host.is_none() && reached.parse().is_ok_and(|at: SocketAddr| at.ip().is_loopback());
     if !is_hidden || !address::is_elsewhere(through.first().map_or("", String::as_str)).await {
         return Ok(());
@@ -140,8 +140,8 @@ pub(super) fn last_addresses(dir: &Path) -> Result<Option<Addresses>, ServerErro
 /// The addresses at which the group knew the replica of this directory. On loopback, where a new replica listens, no
 /// other machine would reach it.
 pub(super) fn noted_addresses(dir: &Path) -> Option<Addresses> {
-    let home = dir.join(identity::IDENTITY).exists().then(|| Home::lock(dir).ok())??;
-    let noted = peers::noted(&home).remove(&home.identity().ok()??.replica)?;
+    let home = dir.join(identity::IDENTITY).exists().then(|| DataDir::lock(dir).ok())??;
+    let noted = peers::load_members(&home).remove(&home.identity().ok()??.replica)?;
     Some(Addresses::new(&noted, "", "", None))
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn last_peer(dir: &Path) -> Result<Option<Peer>, ServerError> {
 }
 
 /// The addresses at which others reach a replica that listens at these.
-pub(crate) fn reached(listens: &Peer) -> Peer {
+pub(crate) fn advertised_addresses(listens: &Peer) -> Peer {
     let of = |addr: &String| {
         let everywhere = addr.parse().ok().and_then(|bound| address::of_everywhere(bound, None));
         everywhere.unwrap_or_else(|| addr.clone())
@@ -185,10 +185,10 @@ mod tests {
     #[test]
     fn a_later_start_listens_where_it_listened_and_is_reached_where_it_was() {
         let place = |given: Option<&str>, advertise: Option<&str>, last: Option<(&'static str, &'static str)>| {
-            let last = last.map(|(reached, listens)| Last { reached, listens, advertised: Some(true) });
+            let last = last.map(|(reached, listens)| PreviousAddresses { reached, listens, advertised: Some(true) });
             let (given, advertise) = (given.map(str::to_owned), advertise.map(str::to_owned));
-            let place = Place::find(given.as_ref(), advertise.as_ref(), last, "127.0.0.1:7401");
-            (place.listen.clone(), place.reached(&place.listen))
+            let place = ListenAddress::find(given.as_ref(), advertise.as_ref(), last, "127.0.0.1:7401");
+            (place.listen.clone(), place.advertised(&place.listen))
         };
         let both = |listen: &str, reached: &str| (listen.to_owned(), reached.to_owned());
         let last = Some(("gpu-1:7401", "0.0.0.0:7401"));
@@ -208,8 +208,8 @@ mod tests {
     fn an_address_that_was_found_is_found_anew_and_one_that_was_given_stays() {
         // Reserved for documentation: no machine has it.
         let reached = |reached, advertised| {
-            let last = Last { reached, listens: "0.0.0.0:7401", advertised };
-            Place::find(None, None, Some(last), DEFAULT_LISTEN).reached("0.0.0.0:7401")
+            let last = PreviousAddresses { reached, listens: "0.0.0.0:7401", advertised };
+            ListenAddress::find(None, None, Some(last), DEFAULT_LISTEN).advertised("0.0.0.0:7401")
         };
         let found = names::by_default_route(Ipv4Addr::UNSPECIFIED.into()).map(|ip| format!("{ip}:7401"));
         assert_eq!(reached("192.0.2.1:7401", Some(false)), found.unwrap_or("192.0.2.1:7401".to_owned()));
@@ -217,8 +217,8 @@ mod tests {
         assert_eq!(reached("192.0.2.1:7401", None), "192.0.2.1:7401", "the first release did not say");
         assert_eq!(reached("gpu-1:7401", Some(true)), "gpu-1:7401");
         // A service names the same listen address at each start. Meanwhile a VPN may have become the way to others.
-        let last = Last { reached: "192.0.2.1:7401", listens: "0.0.0.0:7401", advertised: Some(false) };
-        let place = Place::find(Some(&"0.0.0.0:7401".to_owned()), None, Some(last), DEFAULT_LISTEN);
+        let last = PreviousAddresses { reached: "192.0.2.1:7401", listens: "0.0.0.0:7401", advertised: Some(false) };
+        let place = ListenAddress::find(Some(&"0.0.0.0:7401".to_owned()), None, Some(last), DEFAULT_LISTEN);
         assert_eq!((place.host, place.told), (None, Some([192, 0, 2, 1].into())));
     }
 
@@ -227,7 +227,7 @@ mod tests {
         // Reserved for documentation: no machine has it.
         let (far, near) = (["192.0.2.1:7401".to_owned()], ["127.0.0.1:7401".to_owned()]);
         let refusal = async |advertise: Option<&str>, reached: &str, through: &[String]| {
-            let place = Place::find(None, advertise.map(str::to_owned).as_ref(), None, DEFAULT_LISTEN);
+            let place = ListenAddress::find(None, advertise.map(str::to_owned).as_ref(), None, DEFAULT_LISTEN);
             refuse_hidden(&place, reached, through).await.err().map(|error| error.to_string()).unwrap_or_default()
         };
         assert!(refusal(None, DEFAULT_LISTEN, &far).await.contains("--peer-listen"));
@@ -240,16 +240,16 @@ mod tests {
     fn a_replica_that_lost_its_addresses_listens_where_the_group_knows_it() {
         let dir = tempfile::tempdir().expect("a directory");
         assert!(noted_addresses(dir.path()).is_none());
-        let home = Home::lock(dir.path()).expect("locked");
+        let home = DataDir::lock(dir.path()).expect("locked");
         let mine = Identity::new(ClusterId([7; 16]), identity::Stage::Member);
         home.write(&mine).expect("written");
         let peer = Peer { peer_addr: "10.0.0.5:7400".to_owned(), api_addr: "10.0.0.5:7401".to_owned() };
-        peers::note(&home, &[(mine.replica, peer)].into()).expect("written");
+        peers::save_members(&home, &[(mine.replica, peer)].into()).expect("written");
         drop(home);
         fs::write(dir.path().join(ADDRESS_FILE), "").expect("emptied");
         assert!(last_addresses(dir.path()).expect("damaged, so lost").is_none());
         let noted = noted_addresses(dir.path()).expect("noted");
-        let place = Place::find(None, None, Some(noted.both().0), DEFAULT_LISTEN);
+        let place = ListenAddress::find(None, None, Some(noted.both().0), DEFAULT_LISTEN);
         assert_eq!(place.listen, "10.0.0.5:7401");
     }
 
@@ -257,14 +257,14 @@ mod tests {
     fn a_restored_replica_that_listens_everywhere_is_reached_where_its_machine_is() {
         let dir = tempfile::tempdir().expect("a directory");
         let listens = Peer { peer_addr: "0.0.0.0:7400".to_owned(), api_addr: "0.0.0.0:7401".to_owned() };
-        let told = reached(&listens);
+        let told = advertised_addresses(&listens);
         assert!(!told.api_addr.starts_with("0.0.0.0") && told.peer_addr.ends_with(":7400"), "{told:?}");
         note_addresses(dir.path(), &listens, &told).expect("noted");
         let noted = last_addresses(dir.path()).expect("read").expect("there");
-        let place = Place::find(None, None, Some(noted.both().0), DEFAULT_LISTEN);
-        assert_eq!((place.listen.as_str(), place.reached("0.0.0.0:7401")), ("0.0.0.0:7401", told.api_addr));
+        let place = ListenAddress::find(None, None, Some(noted.both().0), DEFAULT_LISTEN);
+        assert_eq!((place.listen.as_str(), place.advertised("0.0.0.0:7401")), ("0.0.0.0:7401", told.api_addr));
         let fixed = Peer { peer_addr: "[::1]:7400".to_owned(), api_addr: "gpu-1:7401".to_owned() };
-        assert_eq!(reached(&fixed), fixed);
+        assert_eq!(advertised_addresses(&fixed), fixed);
     }
 
     #[test]

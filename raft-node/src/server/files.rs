@@ -16,9 +16,9 @@ use crate::replica::Replica;
 use crate::small_files::{ACCOUNTS_FILE, CA_FILE, ENV_FILE, TOKEN_FILE};
 
 /// How often the `env` file is compared with the group's members.
-const MEMBERS_EVERY: Duration = Duration::from_secs(1);
+const MEMBERS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a try to write `env` that failed keeps the next one waiting: each leaves a line in the log.
-const MEMBERS_AGAIN: Duration = Duration::from_secs(60);
+const WRITE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The old group's join token, in a backup and in a directory restored from it. It stays valid unless another one is
 /// given.
 const OLD_TOKEN_FILE: &str = "old-join-token";
@@ -171,7 +171,7 @@ pub(super) async fn follow_addresses(dir: PathBuf, replica: Replica, (clients, r
 pub(super) async fn follow_members(dir: PathBuf, replica: Replica, token: Secret) {
     let mut written = None;
     loop {
-        tokio::time::sleep(MEMBERS_EVERY).await;
+        tokio::time::sleep(MEMBERS_POLL_INTERVAL).await;
         let Some(members) = api::roll::members(&replica).filter(|members| written.as_ref() != Some(members)) else {
             continue;
         };
@@ -179,7 +179,7 @@ pub(super) async fn follow_members(dir: PathBuf, replica: Replica, token: Secret
             Ok(()) => written = Some(members),
             Err(error) => {
                 tracing::warn!(%error, "the file for clients and agents is not up to date");
-                tokio::time::sleep(MEMBERS_AGAIN).await;
+                tokio::time::sleep(WRITE_RETRY_DELAY).await;
             }
         }
     }

@@ -5,18 +5,18 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::log::{ByHand, LogError};
+use crate::log::{SimulatedWriter, LogError};
 
 thread_local! {
-    static DISKS: RefCell<BTreeMap<PathBuf, ByHand>> = const { RefCell::new(BTreeMap::new()) };
+    static DISKS: RefCell<BTreeMap<PathBuf, SimulatedWriter>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// Registers an opened log, whose writing the simulator does from then on.
-pub(crate) fn mount(log: &Path, by_hand: ByHand) {
+pub(crate) fn mount(log: &Path, by_hand: SimulatedWriter) {
     DISKS.with_borrow_mut(|disks| disks.insert(log.to_owned(), by_hand));
 }
 
-fn on<T>(log: &Path, work: impl FnOnce(&mut ByHand) -> T) -> Option<T> {
+fn on<T>(log: &Path, work: impl FnOnce(&mut SimulatedWriter) -> T) -> Option<T> {
     // Removed during the work, since its callbacks may use the disks again.
     let mut by_hand = DISKS.with_borrow_mut(|disks| disks.remove(log))?;
     let done = work(&mut by_hand);
@@ -26,7 +26,7 @@ fn on<T>(log: &Path, work: impl FnOnce(&mut ByHand) -> T) -> Option<T> {
 
 /// Makes all waiting writes durable and answers them. After an error the log has stopped for good.
 pub fn work(log: &Path) -> Result<(), LogError> {
-    let all = |by_hand: &mut ByHand| {
+    let all = |by_hand: &mut SimulatedWriter| {
         while by_hand.step()? {}
         Ok(())
     };
@@ -45,7 +45,7 @@ pub fn say_full(log: &Path, full: bool) {
 
 /// Ends the log as if its process were killed: what it wrote stays, durable or not. The replica must be gone.
 pub fn kill(log: &Path) -> Result<(), LogError> {
-    DISKS.with_borrow_mut(|disks| disks.remove(log)).map_or(Ok(()), ByHand::kill)
+    DISKS.with_borrow_mut(|disks| disks.remove(log)).map_or(Ok(()), SimulatedWriter::kill)
 }
 
 /// Tells the log module that the directory holds another, durable log. The replica must be gone.

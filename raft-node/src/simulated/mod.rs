@@ -14,11 +14,11 @@ use std::path::{Path, PathBuf};
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use crate::assemble::Rest;
-use crate::identity::{ClusterId, Home, Identity, IdentityError, LOG_DIR, Stage};
+use crate::assemble::ReplicaResources;
+use crate::identity::{ClusterId, DataDir, Identity, IdentityError, LOG_DIR, Stage};
 use crate::log::{EntryId, LogState, Vote};
 use crate::options::{Options, StartError};
-use crate::place::{self, Place};
+use crate::place::{self, DirOrigin};
 use crate::raft::service;
 use crate::replica::Replica;
 use crate::start;
@@ -26,12 +26,12 @@ use crate::start;
 pub use sockets::PORT;
 
 /// The parts of a running replica besides its handles. Dropping this stops the replica at once.
-pub struct Running(#[expect(dead_code, reason = "held until it is dropped")] Rest);
+pub struct Running(#[expect(dead_code, reason = "held until it is dropped")] ReplicaResources);
 
 /// Makes the directory of a replica that founds a group, or that waits to be added to one.
 pub fn make(dir: &Path, cluster: [u8; 16], replica: u64, founds: bool) -> Result<(), IdentityError> {
     let stage = if founds { Stage::Founding } else { Stage::Joining };
-    Home::lock(dir)?.write(&Identity { cluster: ClusterId(cluster), replica, stage })
+    DataDir::lock(dir)?.write(&Identity { cluster: ClusterId(cluster), replica, stage })
 }
 
 /// Recovers a replica from its directory and lets it take part, on this host of the simulation.
@@ -47,7 +47,7 @@ pub fn narrow(hosts: BTreeSet<String>) {
 
 /// Whether a directory is a copy whose replica has not caught up yet.
 pub fn is_copy(dir: &Path) -> bool {
-    place::of(dir).is_ok_and(|place| place == Place::Copy)
+    place::detect(dir).is_ok_and(|place| place == DirOrigin::Copy)
 }
 
 /// The directory of a replica's log.

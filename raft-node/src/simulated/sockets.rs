@@ -22,11 +22,11 @@ pub use turmoil::net::TcpListener;
 pub const PORT: u16 = 7_400;
 
 /// The simulated network sends nothing again, so only this timeout detects a connection that lost data.
-pub const KEEP_ALIVE_WITHIN: Duration = Duration::from_secs(2);
+pub const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A connection that opens when it is first used. Simulated clusters are open.
 pub fn connect_lazy(endpoint: Endpoint, _: Option<Tls>) -> Channel {
-    endpoint.keep_alive_timeout(KEEP_ALIVE_WITHIN).connect_with_connector_lazy(tower::service_fn(
+    endpoint.keep_alive_timeout(KEEP_ALIVE_TIMEOUT).connect_with_connector_lazy(tower::service_fn(
         |uri: Uri| async move {
             let host = uri.host().unwrap_or_default().to_owned();
             let stream = TcpStream::connect((host.clone(), uri.port_u16().unwrap_or(PORT))).await?;
@@ -59,7 +59,7 @@ struct Link {
 
 /// Packets above this size count as large: heartbeats and votes are smaller.
 const LARGE: usize = 300;
-const SENT_AGAIN: Duration = Duration::from_millis(200);
+const RETRANSMIT_DELAY: Duration = Duration::from_millis(200);
 
 impl AsyncRead for Link {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
@@ -70,7 +70,7 @@ impl AsyncRead for Link {
 impl AsyncWrite for Link {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         while buf.len() > LARGE && NARROW.with_borrow(|hosts| hosts.contains(&self.host)) {
-            let sleep = self.looks_again.get_or_insert_with(|| Box::pin(tokio::time::sleep(SENT_AGAIN)));
+            let sleep = self.looks_again.get_or_insert_with(|| Box::pin(tokio::time::sleep(RETRANSMIT_DELAY)));
             ready!(sleep.as_mut().poll(cx));
             self.looks_again = None;
         }

@@ -197,7 +197,7 @@ async fn a_user_credential_of_an_admin_has_no_operator_privileges() {
 async fn refused_checkpoints_write_no_entries() {
     let site = Site::start().await;
     let caller = Caller::all(&site).find(|caller| caller.credential.name == "mallory").unwrap();
-    let index = || site.running.replica.look(|state| state.meta.applied.index);
+    let index = || site.running.replica.with_state(|state| state.meta.applied.index);
     let before = index();
     for token in 1..=50 {
         let request = v1::RecordCheckpointRequest { request_id: proto::request_id(), token, path: "x".into(), step: 0 };

@@ -4,11 +4,11 @@ use proto::client::JOIN_TOKEN;
 use proto::v1;
 use proto::v1::agents_client::AgentsClient;
 use raft_node::server::Running;
-use statemachine::command::{Place, PlacePart, Plan};
+use statemachine::command::{TaskPlacement, PlacementPart, Plan};
 use statemachine::people::{ACCOUNTS, CreateToken};
 use statemachine::record::{Role, StoredReply};
 use statemachine::{Cmd, Command, JobId, NodeId, Outcome, Reply, TaskKey};
-use trust::{ACCOUNT_MS, AccessToken, Ca, Holder, Key, Pass, Tls};
+use trust::{ACCOUNT_PASS_TTL_MS, AccessToken, Ca, Holder, Key, Pass, Tls};
 
 use crate::callers::{certificate, encrypted, founded, registration, run};
 use crate::world;
@@ -59,8 +59,8 @@ impl Site {
         run(&site.running, Command::SetPerson { name: "mallory".into(), role: Role::None }).await;
         site.credentials.last_mut().unwrap().role = Role::None;
         site.add_bearer(Kind::UnknownToken, "", Role::None, &AccessToken::new(ca, "0".repeat(32)));
-        let client = || Tls::of_client(ca).unwrap();
-        let replica = Tls::of_machine(ca, &certificate(&site.running, true).await).unwrap();
+        let client = || Tls::for_client(ca).unwrap();
+        let replica = Tls::for_machine(ca, &certificate(&site.running, true).await).unwrap();
         let join = Some((JOIN_TOKEN, site.running.join_token.expose().to_owned()));
         for (kind, tls, header) in
             [(Kind::Account, client(), None), (Kind::JoinToken, client(), join), (Kind::Replica, replica, None)]
@@ -78,12 +78,12 @@ impl Site {
         let gate = Key::generate().unwrap();
         self.create_token(format!("gate-{name}"), ACCOUNTS, trust::key_of_machine(&gate.public()).unwrap(), Role::User)
             .await;
-        let ends_unix_ms = self.running.replica.look(|state| state.meta.wall_ms) + ACCOUNT_MS;
+        let ends_unix_ms = self.running.replica.with_state(|state| state.meta.wall_ms) + ACCOUNT_PASS_TTL_MS;
         let pass = Pass::sign(self.ca, &gate, &Holder::Account { name: name.into(), ends_unix_ms }).unwrap();
         self.add_bearer(Kind::LoginPass, name, Role::User, &pass);
 
         let machine = certificate(&self.running, false).await;
-        let tls = Tls::of_machine(self.ca, &machine).unwrap();
+        let tls = Tls::for_machine(self.ca, &machine).unwrap();
         self.start_job(name, tls.clone()).await;
         let pass = Pass::sign(self.ca, &machine.key, &Holder::Attempt(self.token)).unwrap();
         self.add_bearer(Kind::JobPass, name, Role::User, &pass);
@@ -96,7 +96,7 @@ impl Site {
         let v1::RegisterReply { node_id, epoch, .. } =
             agent.register(registration(name, 0)).await.unwrap().into_inner();
         let job = self.submit(name).await;
-        let part = PlacePart {
+        let part = PlacementPart {
             node: NodeId(node_id),
             epoch,
             gpu_order: vec![],
@@ -104,7 +104,7 @@ impl Site {
             mem_mib: 1_024,
             devices: Default::default(),
         };
-        let places = vec![Place { task: TaskKey::only(job), attempt: 1, parts: vec![part] }];
+        let places = vec![TaskPlacement { task: TaskKey::only(job), attempt: 1, parts: vec![part] }];
         let Reply::Plan(mut granted) = self.run("", Command::Plan(Plan { base_index: 0, places })).await else {
             panic!("no plan")
         };
@@ -118,7 +118,7 @@ impl Site {
 
     /// The token is named like `alice-user`.
     pub async fn add_token(&mut self, name: &'static str, role: Role) {
-        let token = AccessToken::new(self.ca, trust::draw_secret().unwrap());
+        let token = AccessToken::new(self.ca, trust::generate_secret().unwrap());
         self.create_token(format!("{name}-{}", role.name()), name, trust::hash(token.secret().as_bytes()), role).await;
         self.add_bearer(Kind::Token, name, role, &token);
     }
@@ -130,7 +130,7 @@ impl Site {
 
     fn add_bearer(&mut self, kind: Kind, name: &'static str, role: Role, token: &AccessToken) {
         let header = Some(("authorization", format!("Bearer {}", token.expose())));
-        self.credentials.push(Credential { kind, name, role, tls: Tls::of_client(self.ca).unwrap(), header });
+        self.credentials.push(Credential { kind, name, role, tls: Tls::for_client(self.ca).unwrap(), header });
     }
 
     /// Makes a job of alice that has ended.

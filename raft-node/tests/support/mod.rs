@@ -100,7 +100,7 @@ impl Cluster for JoinApi {
 }
 
 /// A place of the group: its directory and addresses stay, the replica in it comes and goes.
-pub struct Place {
+pub struct ReplicaSlot {
     pub dir: PathBuf,
     pub peer_addr: SocketAddr,
     /// What others reach it by; another one than `peer_addr` with a wire in between.
@@ -116,7 +116,7 @@ pub struct Running {
 
 pub struct Group {
     _root: TempDir,
-    pub places: Vec<Place>,
+    pub places: Vec<ReplicaSlot>,
     /// Entries between snapshots.
     pub snapshot_entries: u64,
 }
@@ -154,7 +154,7 @@ impl Group {
         let n = self.places.len();
         let dir = self._root.path().join(format!("replica {n}"));
         let (peer_addr, api_addr) = (free_addr().await, free_addr().await);
-        self.places.push(Place { dir, peer_addr, advertise: None, api_addr, running: None });
+        self.places.push(ReplicaSlot { dir, peer_addr, advertise: None, api_addr, running: None });
         n
     }
 
@@ -190,7 +190,7 @@ impl Group {
     }
 
     pub fn running(&self) -> impl Iterator<Item = (usize, &Replica)> {
-        let running = |(n, place): (usize, &'_ Place)| -> Option<usize> { place.running.as_ref().map(|_| n) };
+        let running = |(n, place): (usize, &'_ ReplicaSlot)| -> Option<usize> { place.running.as_ref().map(|_| n) };
         let numbers: Vec<usize> = self.places.iter().enumerate().filter_map(running).collect();
         numbers.into_iter().map(|n| (n, self.replica(n)))
     }

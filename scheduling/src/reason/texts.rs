@@ -5,7 +5,7 @@ use std::fmt;
 use statemachine::domain::Level;
 use statemachine::record::Holds;
 
-use super::{Away, Best, Lack, Needs, Reason, span};
+use super::{UnavailableNodes, ClosestNode, Shortfall, Requirements, Reason, span};
 use crate::predict::gbps;
 
 impl fmt::Display for Reason {
@@ -24,7 +24,7 @@ impl fmt::Display for Reason {
                 }
                 write!(f, "there is no machine {} any more", gone.join(" or "))
             }
-            Reason::Containers { needs: Needs { allowed: Some((0, _)), .. }, .. } => {
+            Reason::Containers { needs: Requirements { allowed: Some((0, _)), .. }, .. } => {
                 f.write_str("no machine runs containers, and it has an image")
             }
             Reason::Containers { needs, able, others } => {
@@ -41,7 +41,7 @@ impl fmt::Display for Reason {
             Reason::NodesOut { needs, able, out, silent, sick, domain } => {
                 let of = if domain.is_empty() { String::new() } else { format!(" of {domain}") };
                 let away = [(*out, "out of service"), (*silent, "silent"), (*sick, "short of healthy GPUs")];
-                write!(f, "needs {needs}; {able}{of} could run it, {}", told_away(*able, &away))
+                write!(f, "needs {needs}; {able}{of} could run it, {}", describe_unavailable(*able, &away))
             }
             Reason::GpusBusy { needs, ready, best, unhealthy, away } => {
                 write!(f, "needs {needs}; {}", ready_now(needs, *ready, "the GPUs"))?;
@@ -103,7 +103,7 @@ impl fmt::Display for Reason {
                 write_fits(f, *fits_ms)
             }
             Reason::SetAside { needs, name, maintenance, starts_in_ms, ends_in_ms, fits_ms } => {
-                let window = window_told(name, *maintenance, (*starts_in_ms, *ends_in_ms));
+                let window = describe_window(name, *maintenance, (*starts_in_ms, *ends_in_ms));
                 write!(f, "needs {needs}; what is free is kept for {window}")?;
                 write_fits(f, *fits_ms)
             }
@@ -158,7 +158,7 @@ fn write_fits(f: &mut fmt::Formatter<'_>, fits_ms: Option<u64>) -> fmt::Result {
 }
 
 /// "reservation demo, which begins in 5 min and ends in 35 min". It has begun if the first time is 0.
-pub(crate) fn window_told(name: &str, maintenance: bool, (starts_in_ms, ends_in_ms): (u64, u64)) -> String {
+pub(crate) fn describe_window(name: &str, maintenance: bool, (starts_in_ms, ends_in_ms): (u64, u64)) -> String {
     let what = if maintenance { "maintenance" } else { "reservation" };
     let begins = if starts_in_ms > 0 { format!("begins in {} and ", coming(starts_in_ms)) } else { String::new() };
     format!("{what} {name}, which {begins}ends in {}", coming(ends_in_ms))
@@ -166,7 +166,7 @@ pub(crate) fn window_told(name: &str, maintenance: bool, (starts_in_ms, ends_in_
 
 /// Why the machines that could run a job take none, with their numbers: "but it is silent", "1 of them out of service, 2
 /// silent".
-fn told_away(able: u32, away: &[(u32, &str)]) -> String {
+fn describe_unavailable(able: u32, away: &[(u32, &str)]) -> String {
     let away: Vec<&(u32, &str)> = away.iter().filter(|(count, _)| *count > 0).collect();
     match away.as_slice() {
         [(count, what)] if *count == able => format!("but {} {what}", plural(able, "it is", "all are")),
@@ -207,17 +207,17 @@ fn no_such_type(f: &mut fmt::Formatter<'_>, wanted: &[String], present: &[String
     }
 }
 
-fn never(f: &mut fmt::Formatter<'_>, needs: &Needs, lack: &Lack) -> fmt::Result {
+fn never(f: &mut fmt::Formatter<'_>, needs: &Requirements, lack: &Shortfall) -> fmt::Result {
     let largest = "no machine could ever run it; the largest,";
     match lack {
-        Lack::Gpus(best) => write!(f, "needs {needs}; {largest} {}, has {}", best.node, best.has),
-        Lack::Cores(best) => {
+        Shortfall::Gpus(best) => write!(f, "needs {needs}; {largest} {}, has {}", best.node, best.has),
+        Shortfall::Cores(best) => {
             write!(f, "needs {}; {largest} {}, has {}", needs.and(&needs.cores()), best.node, best.has)
         }
-        Lack::Memory(best) => {
+        Shortfall::Memory(best) => {
             write!(f, "needs {}; {largest} {}, has {} MiB", needs.and(&needs.memory()), best.node, best.has)
         }
-        Lack::Bandwidth(best) => {
+        Shortfall::Bandwidth(best) => {
             write!(
                 f,
                 "needs {needs}; no machine links them fast enough, the best, {}, reaches {}",
@@ -225,33 +225,33 @@ fn never(f: &mut fmt::Formatter<'_>, needs: &Needs, lack: &Lack) -> fmt::Result 
                 speed(best)
             )
         }
-        Lack::Domain { domain, able } => {
+        Shortfall::Domain { domain, able } => {
             let level = needs.within.map_or("", Level::name);
             match domain.as_str() {
                 "" => write!(f, "needs {needs}; no such machine names its {level}: ares agent --label {level}=NAME"),
                 domain => write!(f, "needs {needs}; the largest, {domain}, has {able}, in service or not"),
             }
         }
-        Lack::Cut(nearest) => write!(f, "needs {needs}; no machines could ever hold it so, {nearest}"),
-        Lack::Devices { of, count, able } => {
+        Shortfall::Cut(nearest) => write!(f, "needs {needs}; no machines could ever hold it so, {nearest}"),
+        Shortfall::Devices { of, count, able } => {
             let needs = needs.and(&format!("{count} {of}"));
             write!(f, "needs {needs}; {able} {} as many", plural(*able, "machine has", "machines have"))
         }
-        Lack::Machines { able } => {
+        Shortfall::Machines { able } => {
             let has = if needs.inside.is_empty() { "the cluster has" } else { "there are" };
             write!(f, "needs {needs}; {has} {able} such, in service or not")
         }
     }
 }
 
-impl fmt::Display for Needs {
+impl fmt::Display for Requirements {
     /// "8 h100 on one machine", "2 machines with 8 h100 each in one rack among 4 of 20 machines", "one machine".
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.and(""))
     }
 }
 
-impl Needs {
+impl Requirements {
     /// The same with something else that it needs on each machine: "8 GPUs and 64 cores on one machine".
     fn and(&self, more: &str) -> String {
         let gpus = match self.types.as_slice() {
@@ -291,7 +291,7 @@ impl Needs {
 
 /// How many machines have room, for a gang.
 /// How many machines have enough of what a gang lacks. They may lack something else.
-fn ready_now(needs: &Needs, ready: u32, what: &str) -> String {
+fn ready_now(needs: &Requirements, ready: u32, what: &str) -> String {
     if needs.machines == 1 || ready == 0 {
         String::new()
     } else {
@@ -303,7 +303,7 @@ fn best_of(ready: u32) -> &'static str {
     if ready == 0 { "best has" } else { "best of the others has" }
 }
 
-fn write_away(f: &mut fmt::Formatter<'_>, Away { out, sick }: Away) -> fmt::Result {
+fn write_away(f: &mut fmt::Formatter<'_>, UnavailableNodes { out, sick }: UnavailableNodes) -> fmt::Result {
     if out > 0 {
         write!(f, "; {out} {} out or silent", plural(out, "machine", "machines"))?;
     }
@@ -320,7 +320,7 @@ fn named(nodes: &[String], more: usize) -> String {
     if more > 0 { format!("{names} and {more} more") } else { names }
 }
 
-fn speed(best: &Best) -> String {
+fn speed(best: &ClosestNode) -> String {
     gbps(u32::try_from(best.has).unwrap_or(u32::MAX))
 }
 

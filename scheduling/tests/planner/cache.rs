@@ -7,7 +7,7 @@ use crate::site::{MachineModel, Site, cpu_only, hgx, mock_v100, on_nodes};
 use proptest::prelude::*;
 use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::reason::Reason;
-use scheduling::{Explainer, Outlook};
+use scheduling::{Explainer, Forecast};
 use statemachine::command::{CreateReservation, Machines, SetPriority, UpdateJob};
 use statemachine::domain::{Level, Topology};
 use statemachine::selector::Selector;
@@ -240,7 +240,7 @@ impl History {
 
 fn agrees(site: &Site, warm: &mut Cache) -> Result<(), TestCaseError> {
     let Site { state, unheard, .. } = site;
-    for limits in [Limits::default(), Limits { steps: 30, ..Limits::default() }, Limits::of_leader()] {
+    for limits in [Limits::default(), Limits { steps: 30, ..Limits::default() }, Limits::for_leader()] {
         let mut at = limits;
         // On to the end, piece by piece.
         for _ in 0..20 {
@@ -254,8 +254,8 @@ fn agrees(site: &Site, warm: &mut Cache) -> Result<(), TestCaseError> {
         }
     }
     let waiting: BTreeSet<_> = state.index.queue.iter().map(|(key, ())| key.task).collect();
-    let fresh = Outlook::new(state, &mut Cache::default(), unheard, 10_000);
-    let kept = Outlook::new(state, warm, unheard, 10_000);
+    let fresh = Forecast::new(state, &mut Cache::default(), unheard, 10_000);
+    let kept = Forecast::new(state, warm, unheard, 10_000);
     for task in waiting {
         prop_assert_eq!((kept.start(task), kept.reason(task)), (fresh.start(task), fresh.reason(task)));
         let alone = Explainer::new(state, &mut Cache::default(), unheard).reason_for(task);

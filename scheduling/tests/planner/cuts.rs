@@ -194,7 +194,7 @@ proptest! {
         // On an idle cluster it starts just so.
         let found = site.placed(&site.plan(), job).map(|parts| parts.len());
         prop_assert_eq!(found, fewest.map(usize::from));
-        if let Some(fewer) = site.state.nearest_cuts(spec).fewer {
+        if let Some(fewer) = site.state.nearest_layouts(spec).fewer {
             let gpus = u16::try_from(fewer.gpus()).unwrap();
             prop_assert!(gpus < ranks * each && gpus % ranks == 0);
             let smaller = site.submit(any_nodes().ranks(ranks).gpus(gpus / ranks), 9, &[]);

@@ -1,6 +1,6 @@
 //! Devices of machines beside their GPUs, and licenses of the cluster.
 
-use scheduling::explain::hopeless;
+use scheduling::explain::infeasibility;
 use scheduling::plan::Cache;
 use scheduling::{Start, why};
 use statemachine::record::Counts;
@@ -99,7 +99,7 @@ fn a_job_that_asks_for_more_than_there_is_never_starts() {
         let job = submit(&mut site, shape, 0, 0);
         assert_eq!(site.reason(job).to_string(), reason);
         let record = site.state.jobs.get(&job).expect("it waits").value.clone();
-        let told = hopeless(&site.state, &mut Cache::default(), &record).expect("it can't run");
+        let told = infeasibility(&site.state, &mut Cache::default(), &record).expect("it can't run");
         assert_eq!(told.to_string(), reason);
     }
 }

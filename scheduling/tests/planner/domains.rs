@@ -7,7 +7,7 @@ use crate::site::{Site, gpus, hgx, on_nodes};
 use proptest::prelude::*;
 use scheduling::plan::Cache;
 use scheduling::why::why;
-use scheduling::{Outlook, Start};
+use scheduling::{Forecast, Start};
 use statemachine::command::{CreateReservation, Machines, Preempt};
 use statemachine::domain::{Level, Topology};
 use statemachine::spec::Shape;
@@ -366,7 +366,7 @@ fn a_start_to_come_is_when_one_rack_has_room() {
     let kept = plan.planned_starts.iter().find(|kept| kept.task.job == job).expect("a planned start");
     let names: Vec<String> = kept.parts.iter().map(|part| site.name(part.node)).collect();
     assert_eq!(names, ["n2", "n3"]);
-    let start = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
+    let start = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
     let in_s = |start: Start| match start {
         Start::At(at) => (at - site.state.meta.clock_ms) / 1_000,
         _ => 0,
@@ -402,7 +402,7 @@ fn room_is_made_in_one_rack() {
     let parts = [plan.preempts[0].parts[0].clone(), {
         let node = *site.state.index.node_by_name.get("n0").unwrap();
         let epoch = site.state.nodes.get(&node).unwrap().value.epoch;
-        statemachine::command::PlacePart { node, epoch, ..plan.preempts[0].parts[1].clone() }
+        statemachine::command::PlacementPart { node, epoch, ..plan.preempts[0].parts[1].clone() }
     }];
     let apart =
         Preempt { parts: parts.to_vec(), victims: vec![on(&site, 0), on(&site, 2)], ..plan.preempts[0].clone() };
@@ -427,7 +427,7 @@ fn a_window_keeps_a_rack_from_a_gang() {
     let job = site.submit_limited("default", gang(2, in_one(Level::Rack)), 0, &[], 3_600_000);
     assert!(site.plan().places.is_empty());
     assert_eq!(site.reason(job).code(), "MAINTENANCE");
-    let start = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
+    let start = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
     assert!(matches!(start, Start::At(at) if at >= site.state.meta.clock_ms + 899_000), "{start:?}");
 }
 

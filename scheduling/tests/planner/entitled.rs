@@ -6,7 +6,7 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use scheduling::plan::{Cache, Limits, Plan, plan};
 use scheduling::why::{Why, why_after};
-use scheduling::{Outlook, Start, recall};
+use scheduling::{Forecast, Start, recall};
 use statemachine::borrowed::Borrowed;
 use statemachine::command::{SetPolicy, SetTenant};
 use statemachine::selector::Selector;
@@ -86,9 +86,9 @@ impl Groups {
         why_after(state, &mut Cache::default(), TaskKey::only(job), unheard, memory).expect("it waits")
     }
 
-    fn outlook(&self) -> Arc<Outlook> {
+    fn outlook(&self) -> Arc<Forecast> {
         let (Site { state, unheard, .. }, memory) = (&self.site, Some(self.limits.memory.clone()));
-        Arc::new(Outlook::after(state, &mut Cache::default(), unheard, 100_000, memory))
+        Arc::new(Forecast::after(state, &mut Cache::default(), unheard, 100_000, memory))
     }
 
     #[track_caller]

@@ -17,7 +17,7 @@ fn a_guarantee_that_the_job_would_exceed_is_told() {
         assert_eq!(site.start().len(), 1);
     }
     let gang = site.submit_for("v", on_nodes(2).gpus(8), 0, &[]);
-    let told = site.told(gang);
+    let told = site.why_notes(gang);
     assert!(told.iter().any(|line| line == "no job ends for it: v would use 17 of 16 guaranteed h100"), "{told:?}");
 }
 
@@ -40,7 +40,7 @@ fn a_job_that_need_not_make_room_yet_is_told() {
     let is_told = |site: &Site, least: &str| {
         let (job, safe) =
             (format!("job {notebook} makes room for it in "), format!("until its attempt has run {least}"));
-        let told = site.told(waits);
+        let told = site.why_notes(waits);
         let safe = format!("it has made room once and is safe {safe}");
         assert!(told.iter().any(|line| line.starts_with(&job) && line.ends_with(&safe)), "{told:?}");
     };
@@ -80,7 +80,7 @@ fn a_job_that_went_first_by_a_guarantee_is_told_with_that() {
     let whole = site.submit_limited("b", gpus(8), 0, &[], 60 * MINUTE);
     let notebook = site.submit_for("v", gpus(1), 0, &[]);
     assert_eq!(site.start().len(), 1);
-    let told = site.told(whole);
+    let told = site.why_notes(whole);
     let line =
         format!("job {notebook}, submitted later, went first, probably since it started within the guarantee of v");
     assert!(told.contains(&line), "{told:?}");

@@ -7,7 +7,7 @@ use crate::site::{Site, gpus, hgx, on_nodes};
 use proptest::prelude::*;
 use scheduling::plan::{Cache, Limits, plan};
 use scheduling::why::why;
-use scheduling::{Outlook, Start};
+use scheduling::{Forecast, Start};
 use statemachine::command::{PartReport, Preempt};
 use statemachine::selector::Selector;
 use statemachine::spec::Shape;
@@ -287,7 +287,7 @@ fn who_waits_for_machines_of_its_own_has_its_start_kept_there() {
     assert_eq!(reason.to_string(), "needs 8 GPUs on one machine among 2 of 3 machines; best has 0 free on n1");
     let plan = site.plan();
     assert_eq!(site.name(plan.planned_starts[0].parts[0].node), "n1");
-    let start = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
+    let start = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 100_000).start(TaskKey::only(job));
     assert!(matches!(start, Start::At(at) if at > site.state.meta.clock_ms + 19 * 60_000), "{start:?}");
 }
 

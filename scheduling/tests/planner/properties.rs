@@ -170,8 +170,8 @@ proptest! {
     #[test]
     fn a_cycle_for_the_first_tasks_plans_the_beginning_of_a_whole_one(site in sites(), passed in 1..4usize) {
         let cycle = |limits: &Limits| plan(&site.state, &mut Cache::default(), limits, &site.unheard);
-        let limits = Limits { memory: cycle(&Limits::of_leader()).memory(&site.state), ..Limits::of_leader() };
-        let (whole, front) = (cycle(&limits), cycle(&limits.of_front(passed)));
+        let limits = Limits { memory: cycle(&Limits::for_leader()).memory(&site.state), ..Limits::for_leader() };
+        let (whole, front) = (cycle(&limits), cycle(&limits.for_queue_front(passed)));
         prop_assert!(whole.places.starts_with(&front.places) && whole.preempts.starts_with(&front.preempts));
         prop_assert!(front.unfinished || front.places == whole.places);
         prop_assert_eq!(front.reasons.len(), whole.reasons.len().min(passed));
@@ -245,7 +245,7 @@ proptest! {
         }
         site.grant(&plan);
         for (key, ()) in &site.state.index.queue {
-            let shape = site.state.cut_of(&site.state.jobs.get(&key.task.job).unwrap().value.spec).into_owned();
+            let shape = site.state.smallest_layout(&site.state.jobs.get(&key.task.job).unwrap().value.spec).into_owned();
             let roomy = site.state.nodes.iter().filter(|(id, node)| {
                 let alloc = site.state.allocs.get(id).unwrap();
                 !site.unheard.contains(id) && fit::room_for(&node.value, alloc, &shape).is_ok()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::site::{MachineModel, Site, gpus, hgx, on_nodes, pairs};
 use scheduling::plan::{Cache, Limits, Plan, plan};
-use scheduling::{Outlook, Reason, Start, why};
+use scheduling::{Forecast, Reason, Start, why};
 use statemachine::command::{SetPolicy, SetTenant};
 use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
@@ -33,7 +33,7 @@ fn a_notebook_without_a_limit_and_a_gang_idle_no_machine() {
     let small = site.submit(gpus(1), 0, &[]);
     assert!(starts(&site, small) && !starts(&site, gang));
     let nothing = "no machines are kept for it, since jobs without a time limit must end first; once it has waited for 7 days they are";
-    assert!(site.told(gang).iter().any(|line| line == nothing), "{:?}", site.told(gang));
+    assert!(site.why_notes(gang).iter().any(|line| line == nothing), "{:?}", site.why_notes(gang));
     // Nor once it has aged: what has run for a week without a limit will run on.
     site.wait_ms(7 * DAY_MS);
     assert!(starts(&site, small));
@@ -85,11 +85,11 @@ fn no_notebook_of_a_lower_priority_takes_what_an_urgent_job_can_have_at_a_known_
     assert_eq!(kept(&site), [first], "no job is in its way");
     let granted = "no machine goes, and no other job gets a place before it";
     let line = format!("{granted}: machines are kept for job {first}, not yet for it");
-    assert!(site.told(urgent).contains(&line), "{:?}", site.told(urgent));
+    assert!(site.why_notes(urgent).contains(&line), "{:?}", site.why_notes(urgent));
     let notebook = site.submit(gpus(1), 0, &[]);
     assert_eq!((kept(&site), site.plan().places.len()), (vec![first, urgent], 0));
     assert!(matches!(site.reason(notebook), Reason::Reserved { job, .. } if job == urgent));
-    assert!(site.told(urgent).iter().any(|line| line == granted), "{:?}", site.told(urgent));
+    assert!(site.why_notes(urgent).iter().any(|line| line == granted), "{:?}", site.why_notes(urgent));
     // One that has a limit leaves in time.
     let short = site.submit_limited("default", gpus(1), 0, &[], HOUR_MS / 2);
     assert!(starts(&site, short) && !starts(&site, notebook));
@@ -220,7 +220,7 @@ fn who_made_room_often_makes_it_after_longer_runs() {
         assert_eq!(site.state.leases.get(&token).expect("granted").value.task.job, low);
         let mut ran_ms = 0;
         let urgent = site.submit_of_limited("high", gpus(8), 60_000);
-        let told = site.told(urgent);
+        let told = site.why_notes(urgent);
         let made = loop {
             if let Some(made) = site.plan().preempts.pop() {
                 break made;
@@ -375,7 +375,7 @@ fn a_notebook_without_a_limit_passes_no_gang_that_was_told_its_start() {
     // All replicas answer as the leader plans, without its memory.
     let told = |job: JobId| why(state, &mut Cache::default(), TaskKey::only(job), unheard).expect("it waits");
     assert_eq!((told(notebook).reason.code(), told(notebook).holders[0].job), ("RESERVED", gang));
-    let outlook = Outlook::new(state, &mut Cache::default(), unheard, 10_000);
+    let outlook = Forecast::new(state, &mut Cache::default(), unheard, 10_000);
     assert_eq!(outlook.start(TaskKey::only(gang)), told(gang).latest);
     assert!(matches!(told(gang).latest, Start::At(_)));
 }
@@ -414,7 +414,7 @@ fn no_machine_idles_for_a_gang_that_would_need_the_silent_one() {
     let gang = site.submit_limited("robotics", on_nodes(4).gpus(8), 0, &[], HOUR_MS);
     site.finish(running[0]);
     assert_eq!(site.plan().places.len(), 1);
-    let told = site.told(gang);
+    let told = site.why_notes(gang);
     assert!(told.iter().any(|line| line.contains("are guaranteed the GPUs that it would need")), "{told:?}");
     assert!(told.iter().any(|line| line == "n5 is silent"), "{told:?}");
 }
@@ -443,7 +443,7 @@ fn no_machine_idles_for_a_gang_that_guarantees_keep_out() {
     }
     assert!(!noon.has_started(gang));
     let told = format!("{OUTRANKED}: vision, language");
-    assert!(noon.site.told(gang).contains(&told), "{:?}", noon.site.told(gang));
+    assert!(noon.site.why_notes(gang).contains(&told), "{:?}", noon.site.why_notes(gang));
 }
 
 const OUTRANKED: &str =
@@ -480,7 +480,7 @@ fn no_gpu_idles_for_a_job_that_needs_what_a_sweep_takes_again_at_once() {
         assert!(!noon.has_started(job), "{case:?}");
         let Site { state, unheard, .. } = &noon.site;
         let told = why(state, &mut Cache::default(), TaskKey::only(job), unheard).expect("it waits");
-        let outlook = Outlook::new(state, &mut Cache::default(), unheard, 10_000);
+        let outlook = Forecast::new(state, &mut Cache::default(), unheard, 10_000);
         assert_eq!((told.latest, outlook.start(TaskKey::only(job))), (Start::Unknown, Start::Unknown), "{case:?}");
         assert!(told.assumes.contains(&format!("{OUTRANKED}: v")), "{case:?}: {:?}", told.assumes);
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::site::{Site, gpus, hgx, on_nodes};
 use scheduling::plan::{Cache, Limits, Memory, Plan, plan};
 use scheduling::why::{Why, why, why_after};
-use scheduling::{Outlook, Start, memory_of};
+use scheduling::{Forecast, Start, memory_of};
 use statemachine::command::SetTenant;
 use statemachine::{JobId, TaskKey, Token};
 
@@ -33,7 +33,7 @@ fn kept(plan: &Plan) -> Vec<JobId> {
     plan.planned_starts.iter().map(|start| start.task.job).collect()
 }
 
-fn told(site: &Site, job: JobId, memory: &Arc<Memory>) -> Why {
+fn why_with_memory(site: &Site, job: JobId, memory: &Arc<Memory>) -> Why {
     let answer = why_after(&site.state, &mut Cache::default(), TaskKey::only(job), &site.unheard, Some(memory.clone()));
     answer.expect("it waits")
 }
@@ -50,7 +50,7 @@ fn no_small_job_of_its_tenant_passes_a_job_for_which_gpus_idle() {
     assert_eq!((plan.places.len(), kept(&plan)), (0, vec![whole]));
     // All replicas answer so, with the leader's memory or without it.
     let alone = why(&site.state, &mut Cache::default(), TaskKey::only(small), &site.unheard).expect("it waits");
-    for answer in [alone, told(&site, small, &memory)] {
+    for answer in [alone, why_with_memory(&site, small, &memory)] {
         assert_eq!((answer.reason.code(), answer.holders[0].job), ("RESERVED", whole));
     }
     // With a limit that ends before that start it uses what idles.
@@ -95,16 +95,16 @@ fn a_job_that_was_passed_is_told_by_which_and_why() {
     let short = site.submit_by("cem", gpus(8), 0, 10 * MINUTE);
     site.wait_ms(MINUTE);
     assert_eq!(kept(&next(&site, &memory)), [long], "cem has more running");
-    let lines = told(&site, long, &memory).assumes;
+    let lines = why_with_memory(&site, long, &memory).assumes;
     assert!(lines.iter().all(|line| !line.contains("submitted later")), "{lines:?}");
 
     let shorter = site.submit_by("dan", gpus(8), 0, MINUTE);
     site.wait_ms(5 * MINUTE);
     assert_eq!(kept(&next(&site, &memory)), [shorter]);
-    let lines = told(&site, long, &memory).assumes;
+    let lines = why_with_memory(&site, long, &memory).assumes;
     let why = "it has waited longer for the time that it is likely to take";
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: {why}")), "{lines:?}");
-    let lines = told(&site, short, &memory).assumes;
+    let lines = why_with_memory(&site, short, &memory).assumes;
     assert!(lines.contains(&format!("job {shorter}, submitted later, goes first: its user has fewer jobs running")));
 }
 
@@ -116,10 +116,10 @@ fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
     site.tenant(SetTenant { name: "other".into(), parent: Some(String::new()), ..SetTenant::default() });
     let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
     let memory = site.plan().memory(&site.state);
-    assert!(matches!(told(&site, whole, &memory).latest, Start::At(_)));
+    assert!(matches!(why_with_memory(&site, whole, &memory).latest, Start::At(_)));
     let notebook = site.submit_for("other", gpus(1), 0, &[]);
     assert!(next(&site, &memory).places.is_empty());
-    let lines = told(&site, notebook, &memory).assumes;
+    let lines = why_with_memory(&site, notebook, &memory).assumes;
     assert!(
         lines.iter().any(|line| line
             == "tenant default goes first: GPUs have begun to idle for its job, and machines stay kept for it"),
@@ -128,7 +128,7 @@ fn a_job_that_took_a_start_by_its_tenants_turn_is_named_once_it_runs() {
     let plan = next(&site, &Arc::default());
     assert!(site.placed(&plan, notebook).is_some());
     site.grant(&plan);
-    let answer = told(&site, whole, &plan.memory(&site.state));
+    let answer = why_with_memory(&site, whole, &plan.memory(&site.state));
     let line = format!("job {notebook}, submitted later, went first, probably since tenants take turns");
     assert_eq!(answer.latest, Start::Unknown);
     assert!(answer.assumes.contains(&line), "{:?}", answer.assumes);
@@ -154,12 +154,12 @@ fn a_job_is_told_whose_turn_it_may_be_once_its_machines_are_free() {
     let gang = site.submit_limited("speech", on_nodes(2).gpus(8), 0, &[], 2 * MINUTE);
     let single = site.submit_limited("robots", gpus(8), 0, &[], 5 * MINUTE);
     assert_eq!(kept(&site.plan()), [gang]);
-    let told = site.told(gang);
+    let told = site.why_notes(gang);
     let line = format!(
         "once job {runs} has ended it may be the turn of tenant robots: then job {single} goes first, and this one starts in 6 min"
     );
     assert!(told.iter().any(|told| told.starts_with(&line)), "{told:?}");
-    let told = site.told(single);
+    let told = site.why_notes(single);
     let line = format!("once job {runs} has ended it may be its own tenant's turn: then it goes before job {gang}");
     assert!(told.contains(&line), "{told:?}");
     site.finish(token);
@@ -177,14 +177,14 @@ fn a_short_job_that_moved_a_start_is_named_once_it_runs() {
     let running = site.start();
     let whole = site.submit_by("bob", gpus(8), 0, 60 * MINUTE);
     let memory = site.plan().memory(&site.state);
-    let before = told(&site, whole, &memory).latest;
+    let before = why_with_memory(&site, whole, &memory).latest;
     let quick = site.submit_by("dan", gpus(1), 0, 30 * MINUTE);
     site.wait_ms(MINUTE);
     site.finish(running[0]);
     let plan = next(&site, &memory);
     assert!(site.placed(&plan, quick).is_some());
     site.grant(&plan);
-    let answer = told(&site, whole, &plan.memory(&site.state));
+    let answer = why_with_memory(&site, whole, &plan.memory(&site.state));
     let why = "it asks for less, and found room that was not kept for this job";
     let line = format!("job {quick}, submitted later, went first, probably since {why}");
     assert!(answer.latest > before && answer.latest != Start::Unknown);
@@ -204,8 +204,8 @@ fn with_the_leaders_memory_a_replica_tells_the_start_that_the_leader_plans() {
     // As another replica hears of it.
     let memory = memory_of(&site.state, leader.kept_for());
     let start = Start::At(planned[0].start_ms);
-    assert_eq!((planned[0].task.job, told(&site, first, &memory).latest), (first, start));
-    let outlook = Outlook::after(&site.state, &mut Cache::default(), &site.unheard, 10_000, Some(memory.clone()));
+    assert_eq!((planned[0].task.job, why_with_memory(&site, first, &memory).latest), (first, start));
+    let outlook = Forecast::after(&site.state, &mut Cache::default(), &site.unheard, 10_000, Some(memory.clone()));
     assert_eq!(outlook.start(TaskKey::only(first)), start);
-    assert_eq!(outlook.start(TaskKey::only(short)), told(&site, short, &memory).latest);
+    assert_eq!(outlook.start(TaskKey::only(short)), why_with_memory(&site, short, &memory).latest);
 }

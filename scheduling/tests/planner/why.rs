@@ -2,11 +2,11 @@
 //! they promise.
 
 use crate::site::{MachineModel, Site, gpus, hgx, mock_v100, on_nodes};
-use scheduling::explain::{facts_of, hopeless};
+use scheduling::explain::{feasibility_snapshot, infeasibility};
 use scheduling::order::queue;
 use scheduling::plan::{Cache, Limits, plan};
 use scheduling::why::why;
-use scheduling::{Outlook, Start, Why};
+use scheduling::{Forecast, Start, Why};
 use statemachine::command::{Command, NodeOut, SetPolicy, SetTenant};
 use statemachine::settings::OrderBy;
 use statemachine::spec::Shape;
@@ -92,7 +92,7 @@ fn the_interval_counts_those_before_it_in_the_order() {
     }
     let why = ask(&site, second);
     assert!(why.assumes.iter().any(|text| text.starts_with("1 job stands before it")), "{:?}", why.assumes);
-    let outlook = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
     assert_eq!(outlook.start(TaskKey::only(second)), why.latest, "ares queue says the same");
 }
 
@@ -110,7 +110,7 @@ fn all_tasks_of_an_array_that_goes_first_count() {
         let latest = wait(&site, why.latest).expect("all have limits");
         assert!(latest.abs_diff(4 * (10 * MINUTE + GRACE)) <= 10, "{order:?}: {latest} ms");
         assert!(why.assumes.iter().any(|text| text.starts_with("3 jobs stand before it")), "{:?}", why.assumes);
-        let outlook = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+        let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
         assert_eq!(outlook.start(TaskKey::only(job)), why.latest, "ares queue says the same");
     }
 }
@@ -131,7 +131,7 @@ fn no_start_is_told_that_the_planner_does_not_make() {
     assert_eq!(plan(&site.state, &mut Cache::default(), &limits, &site.unheard).places, []);
     let why = ask(&site, short);
     assert_eq!((why.reason.code(), why.holders[0].job), ("RESERVED", gang));
-    let outlook = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
     assert_eq!(outlook.start(TaskKey::only(short)), why.latest);
 }
 
@@ -175,7 +175,7 @@ fn machines_whose_gpus_are_out_are_told_with_what_brings_them_back() {
     assert!(why.assumes.iter().any(|text| text == told), "{:?}", why.assumes);
     // For a job that the sound GPUs can hold, the machine is as good as others.
     let small = submit(&mut site, gpus(2), 0);
-    assert!(site.told(small).iter().all(|text| !text.contains("healthy")));
+    assert!(site.why_notes(small).iter().all(|text| !text.contains("healthy")));
 }
 
 #[test]
@@ -183,8 +183,8 @@ fn a_job_that_the_machines_could_never_run_is_told_as_such_whatever_else_it_wait
     let mut site = Site::default();
     let hopeless = |site: &Site, job: JobId| {
         let job = &site.state.jobs.get(&job).expect("it is there").value;
-        let of = |state: &State| hopeless(state, &mut Cache::default(), job);
-        assert_eq!(of(&facts_of(&site.state)), of(&site.state));
+        let of = |state: &State| infeasibility(state, &mut Cache::default(), job);
+        assert_eq!(of(&feasibility_snapshot(&site.state)), of(&site.state));
         of(&site.state).map(|reason| reason.code())
     };
     let early = submit(&mut site, gpus(9), 0);
@@ -225,7 +225,7 @@ fn a_job_for_which_others_end_starts_after_their_grace_and_a_silent_machine_is_t
     let starts_in = |site: &Site| {
         let why = ask(site, urgent);
         assert_eq!((why.reason.code(), wait(site, why.soonest)), ("PREEMPTING", Some(0)));
-        let outlook = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+        let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
         assert_eq!(outlook.start(TaskKey::only(urgent)), why.latest, "ares queue says the same");
         wait(site, why.latest)
     };
@@ -258,7 +258,7 @@ fn told_after_a_turn(next: impl FnOnce(&mut Site) -> JobId) -> (JobId, Vec<Strin
     site.command(Command::Preempt(made));
     site.drain(token);
     assert_eq!(site.start().len(), 1);
-    (next, site.told(notebook))
+    (next, site.why_notes(notebook))
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn what_a_tenant_uses_now_counts_more_than_an_hour_of_past_use() {
     let shares = site.state.shares();
     let owed = ["a", "b"].map(|name| shares[site.state.index.tenant_by_name.get(name).unwrap()].owed_gpu_ms);
     assert!(owed[0] < 0 && owed[1] > 0, "{owed:?}");
-    let told = site.told(of_b);
+    let told = site.why_notes(of_b);
     assert!(told.contains(&format!("tenant a goes first: {USES_LESS}")), "{told:?}");
 }
 
@@ -325,7 +325,7 @@ fn an_urgent_job_is_told_that_no_job_may_end_for_it() {
     site.submit_of("", "default", gpus(8));
     site.start();
     let urgent = site.submit_of("high", "default", gpus(8));
-    let told = site.told(urgent);
+    let told = site.why_notes(urgent);
     assert!(
         told.iter().any(|text| text == "no job ends for it, since none that runs has a priority with --preemptible"),
         "{told:?}"
@@ -348,7 +348,7 @@ fn the_queue_tells_the_same_start_where_a_job_behind_has_machines_kept() {
     assert_eq!(kept, [half]);
     let latest = ask(&site, whole).latest;
     assert!(wait(&site, latest).is_some_and(|ms| ms.abs_diff(2 * DAY + GRACE) <= 10), "{latest:?}");
-    let outlook = Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
+    let outlook = Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 10_000);
     assert_eq!(outlook.start(TaskKey::only(whole)), latest);
 }
 
@@ -363,12 +363,12 @@ fn the_tenant_that_goes_first_is_named() {
     site.start();
     let job = site.submit_limited("lab", gpus(8), 0, &[], 60 * MINUTE);
     site.submit_limited("other", gpus(8), 0, &[], 60 * MINUTE);
-    let told = site.told(job);
+    let told = site.why_notes(job);
     assert!(told.contains(&format!("tenant other goes first: {USES_LESS}")), "{told:?}");
     let guaranteed = Some([("h100".into(), 8)].into());
     let set = SetTenant { name: "other".into(), guaranteed, ..SetTenant::default() };
     site.command(Command::SetTenant(Box::new(set)));
-    let told = site.told(job);
+    let told = site.why_notes(job);
     assert!(told.iter().any(|text| text == "tenant other goes first: it uses less than it is guaranteed"), "{told:?}");
 }
 
@@ -598,7 +598,7 @@ fn more_than_a_tenant_may_use_of_each_type_never_starts_also_while_gpus_are_busy
     let job = site.submit_for("infra", gpus(5), 0, &[]);
     let warning = |site: &Site| {
         let record = &site.state.jobs.get(&job).expect("it waits").value;
-        hopeless(&facts_of(&site.state), &mut Cache::default(), record).map(|reason| reason.to_string())
+        infeasibility(&feasibility_snapshot(&site.state), &mut Cache::default(), record).map(|reason| reason.to_string())
     };
     let wanted = "tenant \"infra\" may never use more than 4 h100 GPUs, and this job needs 5: it can't start";
     assert_eq!((ask(&site, job).reason.to_string().as_str(), warning(&site).as_deref()), (wanted, Some(wanted)));

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::site::{Site, any_nodes, gpus, hgx, mock_v100, on_nodes};
 use proptest::prelude::*;
-use scheduling::explain::hopeless;
+use scheduling::explain::infeasibility;
 use scheduling::plan::{Cache, Plan};
-use scheduling::{Outlook, Reason, Start, Why, why};
+use scheduling::{Forecast, Reason, Start, Why, why};
 use statemachine::command::{CreateReservation, Machines, SetTenant};
 use statemachine::selector::Selector;
 use statemachine::spec::Shape;
@@ -65,7 +65,7 @@ fn tenant(site: &mut Site, name: &str) {
 
 /// In how many ms a waiting job starts at the latest.
 fn starts_in(site: &Site, job: JobId) -> Option<u64> {
-    match Outlook::new(&site.state, &mut Cache::default(), &site.unheard, 1_000_000).start(TaskKey::only(job)) {
+    match Forecast::new(&site.state, &mut Cache::default(), &site.unheard, 1_000_000).start(TaskKey::only(job)) {
         Start::At(at) => Some(at - site.state.meta.clock_ms),
         Start::Now | Start::Unknown => None,
     }
@@ -203,7 +203,7 @@ fn a_gang_starts_with_its_reservation_whatever_waits_for_the_end() {
     assert_eq!(site.plan().reasons[0].0.job, endless, "its tenant has used nothing");
     let at = starts_in(&site, gang).expect("it is known");
     assert!((5 * MINUTE - 100..=5 * MINUTE).contains(&at), "{at}");
-    let told = site.told(gang);
+    let told = site.why_notes(gang);
     assert!(told.iter().all(|line| !line.contains("first")), "{told:?}");
 }
 
@@ -219,10 +219,10 @@ fn a_job_in_a_reservation_is_not_blamed_for_a_wait_for_another_machine() {
     let own = site.submit_inside("demo", on_nodes(2).gpus(4), MINUTE);
     let job = site.submit_limited("other", on_first, 0, &[], MINUTE);
     assert_eq!(site.plan().reasons[0].0.job, own);
-    let told = site.told(job);
+    let told = site.why_notes(job);
     assert!(told.iter().all(|line| !line.contains("first")), "{told:?}");
     site.submit_on("n1", gpus(4), MINUTE);
-    let told = site.told(job);
+    let told = site.why_notes(job);
     assert!(told.iter().any(|line| line.starts_with("1 job stands before it")), "{told:?}");
     assert!(told.iter().any(|line| line.starts_with("tenant default goes first")), "{told:?}");
 }
@@ -241,7 +241,7 @@ fn a_job_that_its_reservation_could_never_hold_is_told_before_that_begins() {
         "needs 8 GPUs on one machine in reservation demo; no machine could ever run it; the largest, n2, has 4";
     for (job, wanted) in [(parts, in_parts), (whole, on_one)] {
         let record = &site.state.jobs.get(&job).expect("submitted").value;
-        let at_submission = hopeless(&site.state, &mut Cache::default(), record).expect("it can't run");
+        let at_submission = infeasibility(&site.state, &mut Cache::default(), record).expect("it can't run");
         let answer = ask(&site, job);
         assert_eq!((answer.reason.code(), answer.latest), ("NEVER", Start::Unknown));
         for reason in [&at_submission, &*answer.reason, &site.reason(job)] {

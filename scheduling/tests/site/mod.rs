@@ -13,7 +13,7 @@ use statemachine::command::{
 use statemachine::record::{Array, Class, Exit, ExitCause, GpuHealth, KillStrength, PartState, PciClass, StoredReply};
 use statemachine::selector::Selector;
 use statemachine::settings::Settings;
-use statemachine::spec::{Body, JobSpec, Shape, Terms};
+use statemachine::spec::{Body, JobSpec, Shape, JobOptions};
 use statemachine::{Cmd, Command, Entry, GpuUuid, JobId, NodeId, Outcome, Reply, State, Token};
 
 #[path = "../../../statemachine/tests/world/shapes.rs"]
@@ -292,14 +292,14 @@ impl Site {
     /// It has twice the GPUs where there is room, up to so many times over.
     pub fn submit_elastic(&mut self, tenant: &str, shape: Shape, doublings: u8, limit_ms: u64) -> JobId {
         let mut submit = asked(tenant, shape, 0, &[], limit_ms);
-        submit.spec.terms = Some(Box::new(Terms { doublings, ..Terms::default() }));
+        submit.spec.terms = Some(Box::new(JobOptions { doublings, ..JobOptions::default() }));
         self.submitted(submit)
     }
 
     /// Behind others of its priority, or before them.
     pub fn submit_nice(&mut self, tenant: &str, shape: Shape, nice: i16) -> JobId {
         let mut submit = asked(tenant, shape, 0, &[], 0);
-        submit.spec.terms = Some(Box::new(Terms { nice, ..Terms::default() }));
+        submit.spec.terms = Some(Box::new(JobOptions { nice, ..JobOptions::default() }));
         self.submitted(submit)
     }
 
@@ -339,7 +339,7 @@ impl Site {
     }
 
     /// What the answer to why a job waits adds to its reason.
-    pub fn told(&self, job: JobId) -> Vec<String> {
+    pub fn why_notes(&self, job: JobId) -> Vec<String> {
         let answer = why(&self.state, &mut Cache::default(), self.state.front_task(job), &self.unheard);
         answer.expect("a waiting job").assumes
     }
@@ -347,7 +347,7 @@ impl Site {
     /// Names of the nodes and the GPU slots of a job's placement in the plan.
     pub fn placed(&self, plan: &Plan, job: JobId) -> Option<Vec<(String, Vec<u8>)>> {
         let place = plan.places.iter().find(|place| place.task.job == job)?;
-        let part = |part: &statemachine::command::PlacePart| (self.name(part.node), part.gpu_order.clone());
+        let part = |part: &statemachine::command::PlacementPart| (self.name(part.node), part.gpu_order.clone());
         Some(place.parts.iter().map(part).collect())
     }
 
@@ -469,13 +469,13 @@ pub fn with_device(shape: Shape, of: &str, count: u32) -> Shape {
 fn asked_array(tenant: &str, shape: Shape, tasks: u32, throttle: u32) -> SubmitJob {
     let array = Some(Array { ranges: vec![(0, tasks - 1)], throttle });
     let mut submit = asked(tenant, shape, 0, &[], 0);
-    submit.spec.terms = Some(Box::new(Terms { array, ..Terms::default() }));
+    submit.spec.terms = Some(Box::new(JobOptions { array, ..JobOptions::default() }));
     submit
 }
 
 fn asked_inside(name: &str, shape: Shape, limit_ms: u64) -> SubmitJob {
     let mut asked = asked("default", shape, 0, &[], limit_ms);
-    asked.spec.terms = Some(Box::new(Terms { reservation: name.into(), ..Terms::default() }));
+    asked.spec.terms = Some(Box::new(JobOptions { reservation: name.into(), ..JobOptions::default() }));
     asked
 }
 

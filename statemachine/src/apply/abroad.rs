@@ -5,13 +5,13 @@
 use super::names::is_slug;
 use crate::command::{Code, Rejection, SubmitJob};
 use crate::lease::clip;
-use crate::loans::RETURN_AFTER_MS;
-use crate::record::Abroad;
+use crate::loans::MIN_RETURN_TIMEOUT_MS;
+use crate::record::FederationPolicy;
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::State;
 
 /// Data sets of one job.
-const DATA: usize = 16;
+const MAX_DATA_SETS: usize = 16;
 
 pub(super) fn check(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     let Some(abroad) = submit.spec.abroad() else { return Ok(()) };
@@ -25,7 +25,7 @@ pub(super) fn check(state: &State, submit: &SubmitJob) -> Result<(), Rejection> 
     wrong(abroad, submit).map_or(Ok(()), |detail| Err(Rejection::new(Code::InvalidSpec, detail)))
 }
 
-fn wrong(abroad: &Abroad, submit: &SubmitJob) -> Option<String> {
+fn wrong(abroad: &FederationPolicy, submit: &SubmitJob) -> Option<String> {
     const SLUG: &str = "must be 1 to 64 of a-z 0-9 . _ -";
     if !abroad.region.is_empty() && !is_slug(&abroad.region) {
         return Some(format!("abroad.region is {:?}, {SLUG}", clip(&abroad.region)));
@@ -33,12 +33,12 @@ fn wrong(abroad: &Abroad, submit: &SubmitJob) -> Option<String> {
     if let Some(name) = abroad.data.keys().find(|name| !is_slug(name)) {
         return Some(format!("abroad.data names {:?}, {SLUG}", clip(name)));
     }
-    if abroad.data.len() > DATA {
-        return Some(format!("abroad.data names {} data sets, the limit is {DATA}", abroad.data.len()));
+    if abroad.data.len() > MAX_DATA_SETS {
+        return Some(format!("abroad.data names {} data sets, the limit is {MAX_DATA_SETS}", abroad.data.len()));
     }
     let bound_ms = abroad.return_after_ms;
-    if bound_ms != 0 && !(RETURN_AFTER_MS..=MAX_LIMIT_MS).contains(&bound_ms) {
-        return Some(format!("abroad.return_after_ms is {bound_ms}, must be {RETURN_AFTER_MS} to {MAX_LIMIT_MS}"));
+    if bound_ms != 0 && !(MIN_RETURN_TIMEOUT_MS..=MAX_LIMIT_MS).contains(&bound_ms) {
+        return Some(format!("abroad.return_after_ms is {bound_ms}, must be {MIN_RETURN_TIMEOUT_MS} to {MAX_LIMIT_MS}"));
     }
     let names_machines = submit.spec.shape.machines.as_ref().is_some_and(|machines| !machines.only.is_empty());
     let local = [

@@ -8,7 +8,7 @@ use crate::id::TaskKey;
 use crate::record::*;
 use crate::spec::JobSpec;
 use crate::state::{CalendarKind, State};
-use crate::transition::By;
+use crate::transition::Trigger;
 
 /// Refuses a deadline that the job could not meet even if it started as early as it may.
 pub(super) fn check_deadline(state: &State, spec: &JobSpec) -> Result<(), Rejection> {
@@ -42,7 +42,7 @@ pub(super) fn fire(state: &mut State, ctx: &mut Ctx<'_>, limit: u32) {
                 state.jobs.update(&job, |job| job.value.holds.begin = false);
             }),
             CalendarKind::Deadline(job) => state.change_job(ctx, job, |state, ctx| {
-                state.end_unstarted(ctx, TaskKey::only(job), By::Cancel, Some(EndCause::Deadline));
+                state.end_unstarted(ctx, TaskKey::only(job), Trigger::Cancel, Some(EndCause::Deadline));
             }),
             CalendarKind::ReservationBegins(id) => reservation::begin(state, ctx, id),
             CalendarKind::ReservationEnds(id) => reservation::remove(state, id),

@@ -13,7 +13,7 @@ use crate::id::*;
 use crate::lease::Ruling;
 use crate::record::*;
 use crate::state::State;
-use crate::transition::{self, By};
+use crate::transition::{self, Trigger};
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
     if let Some((array, index)) = owned::waiting_task(state, id) {
@@ -71,13 +71,13 @@ fn stop_task(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, by: &str) {
         let _ = state.decide(ctx, token, Ruling::new(verdict, format!("cancelled by {by}")));
         return;
     }
-    state.end_unstarted(ctx, task, By::Cancel, None);
+    state.end_unstarted(ctx, task, Trigger::Cancel, None);
 }
 
 impl State {
     /// Ends a task that has no lease, with a result that no attempt committed. For an array, ends all tasks that have
     /// not started. While a partner cluster may run the job its end is put off: `lend` comes back to it.
-    pub(crate) fn end_unstarted(&mut self, ctx: &mut Ctx<'_>, key: TaskKey, by: By, cause: Option<EndCause>) {
+    pub(crate) fn end_unstarted(&mut self, ctx: &mut Ctx<'_>, key: TaskKey, by: Trigger, cause: Option<EndCause>) {
         if self.jobs.get(&key.job).is_some_and(|job| job.value.holds.is_unsettled()) {
             if let Some(EndCause::Parent(parent)) = cause {
                 self.jobs.update(&key.job, |job| job.value.lending_mut().skipped_by = Some(parent));

@@ -12,14 +12,14 @@ use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, DONE};
 use crate::id::*;
 use crate::record::*;
-use crate::spans::{Span, between, common, has, joined, merged};
+use crate::spans::{TaskNumberRange, between, common, has, joined, merged};
 use crate::state::State;
 use crate::view::ShownState;
 
 /// Ranges of cancelled tasks that an array keeps, and ranges in one command.
-const RANGES: usize = 64;
+const MAX_CANCELLED_RANGES: usize = 64;
 /// Users that an array keeps as those who cancelled some of its tasks.
-const USERS: usize = 8;
+const MAX_CANCELLING_USERS: usize = 8;
 
 pub(super) fn apply(
     state: &mut State,
@@ -36,7 +36,7 @@ pub(super) fn apply(
     let open = state.open_among(id, &begun);
     // After a cancel of the whole array, a deadline or a failed parent nothing is left that could begin.
     let unbegun = if progress.rest.is_some() { Vec::new() } else { common(&progress.unbegun(array), &named) };
-    if unbegun.is_empty() && open != Some(Open::Runs) {
+    if unbegun.is_empty() && open != Some(OpenTasks::Runs) {
         return if open.is_some() { DONE } else { Err(ended(state, id, array, &named)) };
     }
     if job.holds.is_unsettled() && !unbegun.is_empty() {
@@ -45,14 +45,14 @@ pub(super) fn apply(
     }
     let mut progress = progress.clone();
     progress.cancel(&unbegun);
-    if open == Some(Open::Runs) {
+    if open == Some(OpenTasks::Runs) {
         progress.stopping = joined(&progress.stopping, &begun);
     }
     hold_tasks::check_ranges(id, &progress)?;
     let kept = progress.cancelled.len().max(progress.stopping.len());
-    if kept > RANGES {
+    if kept > MAX_CANCELLED_RANGES {
         let detail = format!(
-            "array {id} would have {kept} ranges of tasks that were cancelled before they started, the limit is {RANGES}: \
+            "array {id} would have {kept} ranges of tasks that were cancelled before they started, the limit is {MAX_CANCELLED_RANGES}: \
              cancel neighbours of those, or the whole array"
         );
         return Err(Rejection::new(Code::Limit, detail));
@@ -68,7 +68,7 @@ pub(super) fn apply(
 }
 
 /// The refusal when all named tasks have ended.
-pub(super) fn ended(state: &State, id: JobId, array: &Array, named: &[Span]) -> Rejection {
+pub(super) fn ended(state: &State, id: JobId, array: &Array, named: &[TaskNumberRange]) -> Rejection {
     let detail = match named {
         [(first, last)] if first == last => {
             let outcome = state.outcome_of_task(id, *first).map_or("", |outcome| ShownState::from(outcome).name());
@@ -81,9 +81,9 @@ pub(super) fn ended(state: &State, id: JobId, array: &Array, named: &[Span]) -> 
 }
 
 /// The numbers of the tasks whose indexes are in these ranges. Each range must name a task.
-pub(super) fn numbers(id: JobId, array: &Array, ranges: &[(u32, u32)]) -> Result<Vec<Span>, Rejection> {
-    if ranges.is_empty() || ranges.len() > RANGES {
-        let detail = format!("ranges has {} items, must have 1 to {RANGES}", ranges.len());
+pub(super) fn numbers(id: JobId, array: &Array, ranges: &[(u32, u32)]) -> Result<Vec<TaskNumberRange>, Rejection> {
+    if ranges.is_empty() || ranges.len() > MAX_CANCELLED_RANGES {
+        let detail = format!("ranges has {} items, must have 1 to {MAX_CANCELLED_RANGES}", ranges.len());
         return Err(Rejection::new(Code::InvalidSpec, detail));
     }
     let mut named = Vec::new();
@@ -107,7 +107,7 @@ pub(super) fn numbers(id: JobId, array: &Array, ranges: &[(u32, u32)]) -> Result
 
 /// What a cancel finds among tasks that have begun.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Open {
+enum OpenTasks {
     /// All that have not ended are being cancelled.
     Stops,
     Runs,
@@ -137,7 +137,7 @@ impl Progress {
     fn note_cancelled_by(&mut self, user: UserId) {
         self.cancelled_by.retain(|known| *known != user);
         self.cancelled_by.push(user);
-        let more = self.cancelled_by.len().saturating_sub(USERS);
+        let more = self.cancelled_by.len().saturating_sub(MAX_CANCELLING_USERS);
         self.cancelled_by.drain(..more);
     }
 }
@@ -163,16 +163,16 @@ impl Job {
 
 impl State {
     /// Looks for tasks with these numbers that have not ended.
-    fn open_among(&self, array: JobId, begun: &[Span]) -> Option<Open> {
+    fn open_among(&self, array: JobId, begun: &[TaskNumberRange]) -> Option<OpenTasks> {
         let jobs = begun.iter().flat_map(|(first, last)| {
             self.jobs.range(array.nth_task(*first)..=array.nth_task(*last)).map(|(_, job)| &job.value)
         });
         let mut found = None;
         for job in jobs.filter(|job| job.ended.is_none()) {
             if !self.is_stopped(job) {
-                return Some(Open::Runs);
+                return Some(OpenTasks::Runs);
             }
-            found = Some(Open::Stops);
+            found = Some(OpenTasks::Stops);
         }
         found
     }
@@ -180,7 +180,7 @@ impl State {
     /// The next task that a cancel of some tasks has to reach; `None` if there is none left.
     pub(super) fn next_stopping(&mut self, ctx: &mut Ctx<'_>, id: JobId) -> Option<JobId> {
         let (_, progress) = self.jobs.get(&id)?.value.array().filter(|(_, progress)| !progress.stopping.is_empty())?;
-        let open = |(first, last): &Span| {
+        let open = |(first, last): &TaskNumberRange| {
             let mut jobs = self.jobs.range(id.nth_task(*first)..=id.nth_task(*last));
             jobs.find(|(_, job)| job.value.ended.is_none()).map(|(job, _)| *job)
         };

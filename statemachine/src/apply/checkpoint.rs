@@ -10,7 +10,7 @@ use crate::record::{Checkpoint, VerdictKind};
 use crate::state::State;
 
 /// Longest path. Kernels allow 4 KiB, but each task in memory may hold a path.
-const CHECKPOINT_BYTES: usize = 1_024;
+const MAX_CHECKPOINT_PATH_BYTES: usize = 1_024;
 
 /// The actor of a checkpoint that an agent relays.
 pub const RELAY_ACTOR: &str = "checkpoint relay";
@@ -24,8 +24,8 @@ pub(super) fn apply(state: &mut State, ctx: &Ctx<'_>, token: Token, path: &str, 
 }
 
 pub fn check_checkpoint_path(path: &str) -> Result<(), Rejection> {
-    if path.is_empty() || path.len() > CHECKPOINT_BYTES {
-        let detail = format!("path has {} bytes, must have 1 to {CHECKPOINT_BYTES}", path.len());
+    if path.is_empty() || path.len() > MAX_CHECKPOINT_PATH_BYTES {
+        let detail = format!("path has {} bytes, must have 1 to {MAX_CHECKPOINT_PATH_BYTES}", path.len());
         return Err(Rejection::new(Code::InvalidSpec, detail));
     }
     if path.chars().any(char::is_control) {

@@ -8,7 +8,7 @@ use crate::record::*;
 use crate::spans::count;
 use crate::state::{State, TimerKind};
 use crate::storage;
-use crate::transition::{self, By};
+use crate::transition::{self, Trigger};
 
 pub(super) fn next_due_ms(state: &State) -> Option<u64> {
     let timer = state.index.timers.get_min().map(|timer| timer.due_ms);
@@ -52,7 +52,7 @@ pub(super) fn run_chores(state: &mut State, salt: u64) {
     let steps = state.meta.settings.chore_steps;
     let left = cancel::sweep(state, salt, steps);
     let left = dependents::resolve(state, salt, left);
-    let left = peers::look(state, salt, left);
+    let left = peers::advance(state, salt, left);
     let left = requests::forget_old(state, left);
     retain::clear_dropped(state, left);
 }
@@ -60,7 +60,7 @@ pub(super) fn run_chores(state: &mut State, salt: u64) {
 fn end_backoff(state: &mut State, ctx: &mut Ctx<'_>, task: TaskKey) {
     state.change_job(ctx, task.job, |state, _| {
         state.tasks.update(&task, |task| {
-            if let Some(next) = transition::next(&task.value.phase, By::BackoffOver) {
+            if let Some(next) = transition::next(&task.value.phase, Trigger::BackoffOver) {
                 task.value.phase = next.phase;
             }
         });
@@ -102,7 +102,7 @@ fn note_unbegun(state: &mut State, id: JobId, job: &Job, bucket: u32) {
         let Some((outcome, _)) = progress.end_of(first) else { continue };
         let (chunk, place) = ended_place(id.nth_task(first));
         let mut ended = state.ended.get(&chunk).cloned().unwrap_or_default();
-        ended.unbegun.insert(place, Unbegun { tasks: count(&[(first, last)]), outcome, bucket });
+        ended.unbegun.insert(place, UnstartedTasks { tasks: count(&[(first, last)]), outcome, bucket });
         state.ended.insert(chunk, ended);
     }
 }
@@ -115,7 +115,7 @@ pub(crate) fn ended_place(job: JobId) -> (u64, u8) {
 impl Bucket {
     /// Counts a row of this bucket, at this feature level of the cluster.
     pub fn add(&mut self, row: &HistoryRow, wall_ms: i64, level: u16) {
-        let (hash, bytes) = storage::weigh(row);
+        let (hash, bytes) = storage::hash_and_size(row);
         let submitted_ms = row.job.value.submitted_clock_ms;
         self.oldest_ms = match self.rows {
             _ if level < 2 => 0,

@@ -16,18 +16,18 @@ use crate::id::*;
 use crate::record::*;
 use crate::spec::{After, AfterKind, JobSpec};
 use crate::state::{Awaited, CalendarKind, State};
-use crate::transition::By;
+use crate::transition::Trigger;
 
 /// Parents of one job: the bits of `Job::unmet`.
-pub(super) const PARENTS: usize = 64;
+pub(super) const MAX_PARENTS: usize = 64;
 /// Dependencies that an update follows in its search for a circle.
-const SEARCHED: usize = 100_000;
+const MAX_CYCLE_SEARCH_STEPS: usize = 100_000;
 /// A wall clock that goes back by less only lengthens delays by as much, and is not worth a look at the whole calendar.
-const SET_BACK_MS: i64 = 1_000;
+const CLOCK_STEP_TOLERANCE_MS: i64 = 1_000;
 
 /// The state of a parent as one of its children sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Judged {
+enum ParentStatus {
     /// The parent has not come so far.
     Open,
     Met,
@@ -41,21 +41,21 @@ pub(super) struct Parents {
     pub failed: Option<JobId>,
     /// Arrays whose tasks the new array's tasks wait for one by one; `peers` checks them.
     pub paced: u64,
-    /// As in `Rare`.
+    /// As in `JobExtras`.
     pub delayed_wall_ms: i64,
 }
 
 /// Checks the parents of a new job; refuses one that is not known.
-pub(super) fn judge(state: &State, spec: &JobSpec) -> Result<Parents, Rejection> {
-    let mut parents = Parents { paced: peers::of_new(state, spec)?, ..Parents::default() };
+pub(super) fn check_parents(state: &State, spec: &JobSpec) -> Result<Parents, Rejection> {
+    let mut parents = Parents { paced: peers::check_new_array(state, spec)?, ..Parents::default() };
     for (bit, after) in spec.after().iter().enumerate() {
         if parents.paced & (1 << bit) != 0 {
             continue;
         }
-        match judge_one(state, after) {
-            Some(Judged::Open) => parents.unmet |= 1 << bit,
-            Some(Judged::Met) => parents.delayed_wall_ms = parents.delayed_wall_ms.max(delay_end_ms(state, after)),
-            Some(Judged::Never) => parents.failed = parents.failed.or(Some(after.job)),
+        match parent_status(state, after) {
+            Some(ParentStatus::Open) => parents.unmet |= 1 << bit,
+            Some(ParentStatus::Met) => parents.delayed_wall_ms = parents.delayed_wall_ms.max(delay_end_ms(state, after)),
+            Some(ParentStatus::Never) => parents.failed = parents.failed.or(Some(after.job)),
             None => {
                 let detail = format!("after[{bit}] names job {}, which does not exist", after.job);
                 return Err(Rejection::new(Code::DependencyUnknown, detail));
@@ -66,9 +66,9 @@ pub(super) fn judge(state: &State, spec: &JobSpec) -> Result<Parents, Rejection>
 }
 
 /// The same for other parents of the job `id`, which waits. It is not skipped: such a parent is refused.
-pub(super) fn judge_anew(state: &State, id: JobId, spec: &JobSpec) -> Result<Parents, Rejection> {
+pub(super) fn check_updated_parents(state: &State, id: JobId, spec: &JobSpec) -> Result<Parents, Rejection> {
     let conflict = |detail: String| Err(Rejection::new(Code::Conflict, detail));
-    let parents = judge(state, spec)?;
+    let parents = check_parents(state, spec)?;
     if let Some(parent) = parents.failed {
         return conflict(format!("job {parent} has ended otherwise than asked for: job {id} would never start"));
     }
@@ -84,8 +84,8 @@ pub(super) fn judge_anew(state: &State, id: JobId, spec: &JobSpec) -> Result<Par
                 });
             }
             steps += 1;
-            if steps > SEARCHED {
-                let detail = format!("job {} waits behind more than {SEARCHED} dependencies", after.job);
+            if steps > MAX_CYCLE_SEARCH_STEPS {
+                let detail = format!("job {} waits behind more than {MAX_CYCLE_SEARCH_STEPS} dependencies", after.job);
                 return Err(Rejection::new(Code::Limit, detail));
             }
             if seen.insert(next) {
@@ -97,10 +97,10 @@ pub(super) fn judge_anew(state: &State, id: JobId, spec: &JobSpec) -> Result<Par
 }
 
 /// `None` for an unknown job, or one whose history was dropped.
-fn judge_one(state: &State, after: &After) -> Option<Judged> {
+fn parent_status(state: &State, after: &After) -> Option<ParentStatus> {
     if !state.has_reached(Awaited::by(after)) {
         // Below level 2 the task of an array is unknown until it begins.
-        return (state.meta.level >= 2 || state.jobs.contains(&after.job)).then_some(Judged::Open);
+        return (state.meta.level >= 2 || state.jobs.contains(&after.job)).then_some(ParentStatus::Open);
     }
     let outcome = match state.jobs.get(&after.job) {
         Some(job) => job.value.ended.as_ref().map(|end| end.outcome),
@@ -109,7 +109,7 @@ fn judge_one(state: &State, after: &After) -> Option<Judged> {
             Some(unbegun.or_else(|| Some(state.ended_job(after.job)?.0))?)
         }
     };
-    Some(if is_met(after.kind, outcome == Some(TaskOutcome::Succeeded)) { Judged::Met } else { Judged::Never })
+    Some(if is_met(after.kind, outcome == Some(TaskOutcome::Succeeded)) { ParentStatus::Met } else { ParentStatus::Never })
 }
 
 fn is_met(kind: AfterKind, succeeded: bool) -> bool {
@@ -150,7 +150,7 @@ fn started_wall_ms(state: &State, id: JobId) -> i64 {
 /// If the wall clock was set back, no delay ends later than if it began now.
 pub(super) fn follow_clock(state: &mut State, salt: u64, before_wall_ms: i64) {
     let now_ms = state.meta.wall_ms;
-    if before_wall_ms.saturating_sub(now_ms) < SET_BACK_MS {
+    if before_wall_ms.saturating_sub(now_ms) < CLOCK_STEP_TOLERANCE_MS {
         return;
     }
     let stretched = state.index.calendar.iter().filter_map(|rule| {
@@ -180,7 +180,7 @@ pub(super) fn resolve(state: &mut State, salt: u64, steps: u32) -> u32 {
     let mut ctx = Ctx::new(state, salt, "", None);
     while let (true, Some((parent, child))) = (left > 0, next_pair(state)) {
         left -= 1;
-        tell_child(state, &mut ctx, parent, child);
+        notify_child(state, &mut ctx, parent, child);
     }
     state.finish(ctx);
     left
@@ -192,15 +192,15 @@ fn next_pair(state: &State) -> Option<(Awaited, JobId)> {
 }
 
 /// A parent of this child started or ended: clears its bits, or ends the child as SKIPPED.
-fn tell_child(state: &mut State, ctx: &mut Ctx<'_>, parent: Awaited, child: JobId) {
+fn notify_child(state: &mut State, ctx: &mut Ctx<'_>, parent: Awaited, child: JobId) {
     let Some(job) = state.jobs.get(&child) else { return };
     let named = job.value.spec.after().iter().enumerate().filter(|(_, after)| Awaited::by(after) == parent);
     let mut met = 0u64;
     let (mut never, mut delayed_ms) = (false, 0);
     for (bit, after) in named {
         met |= 1 << bit;
-        never |= match judge_one(state, after) {
-            Some(judged) => judged == Judged::Never,
+        never |= match parent_status(state, after) {
+            Some(judged) => judged == ParentStatus::Never,
             // The task of an array that never began, and has left memory with it.
             None => state.meta.level >= 2 && !is_met(after.kind, false),
         };
@@ -213,7 +213,7 @@ fn tell_child(state: &mut State, ctx: &mut Ctx<'_>, parent: Awaited, child: JobI
             job.value.delay(delayed_ms);
         });
         if never {
-            state.end_unstarted(ctx, TaskKey::only(child), By::Skip, Some(EndCause::Parent(parent.job)));
+            state.end_unstarted(ctx, TaskKey::only(child), Trigger::Skip, Some(EndCause::Parent(parent.job)));
         }
     });
 }

@@ -9,16 +9,16 @@ use super::names::is_slug;
 use super::{host, lend, tenant};
 use crate::command::{Code, Rejection, Reply, SetTenant};
 use crate::ctx::{Ctx, DONE};
-use crate::federation::{ADDRESSES, Federate, INVITATION_MS, PARTNERS};
+use crate::federation::{MAX_ADDRESSES, Federate, INVITATION_TTL_MS, MAX_PARTNERS};
 use crate::id::Token;
 use crate::lease::clip;
-use crate::record::{GuestKey, Hosting, Partner, PartnerInvitation, Whereabouts};
+use crate::record::{GuestKey, Hosting, Partner, PartnerInvitation, PartnerEndpoints};
 use crate::state::State;
 
-const INVITATIONS: usize = 128;
-const ADDRESS_BYTES: usize = 300;
+const MAX_INVITATIONS: usize = 128;
+const MAX_ADDRESS_BYTES: usize = 300;
 /// Prices of a cluster, and its data sets: both are in each summary.
-const ADVERTISED: usize = 32;
+const MAX_ADVERTISED_ITEMS: usize = 32;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, change: &Federate) -> Result<Reply, Rejection> {
     match change {
@@ -93,8 +93,8 @@ fn advertise(
 ) -> Result<(), Rejection> {
     let own = &mut state.meta.federation;
     let (prices, data) = (prices.unwrap_or(&own.prices).clone(), data.unwrap_or(&own.data).clone());
-    if prices.len().max(data.len()) > ADVERTISED {
-        return refuse(Code::Limit, format!("a cluster has at most {ADVERTISED} prices, and as many data sets"));
+    if prices.len().max(data.len()) > MAX_ADVERTISED_ITEMS {
+        return refuse(Code::Limit, format!("a cluster has at most {MAX_ADVERTISED_ITEMS} prices, and as many data sets"));
     }
     prices.keys().try_for_each(|name| check_slug("GPU type", name))?;
     data.iter().try_for_each(|name| check_slug("data set", name))?;
@@ -148,13 +148,13 @@ fn invite(state: &mut State, secret: &[u8; 32]) -> Result<(), Rejection> {
     check_named(state)?;
     let now_ms = state.meta.clock_ms;
     let live = state.meta.federation.invitations.iter().filter(|invitation| invitation.ends_ms > now_ms);
-    if live.clone().count() >= INVITATIONS {
-        return refuse(Code::Limit, format!("{INVITATIONS} invitations for clusters are open, which is the limit"));
+    if live.clone().count() >= MAX_INVITATIONS {
+        return refuse(Code::Limit, format!("{MAX_INVITATIONS} invitations for clusters are open, which is the limit"));
     }
     if live.clone().any(|invitation| invitation.secret == *secret) {
         return refuse(Code::Conflict, "another invitation has this secret");
     }
-    let new = PartnerInvitation { secret: *secret, ends_ms: now_ms.saturating_add(INVITATION_MS), used_by: None };
+    let new = PartnerInvitation { secret: *secret, ends_ms: now_ms.saturating_add(INVITATION_TTL_MS), used_by: None };
     state.meta.federation.invitations = live.cloned().chain([new]).collect();
     Ok(())
 }
@@ -174,7 +174,7 @@ fn admit(state: &mut State, secret: &[u8; 32], name: &str, partner: &Partner) ->
     Ok(())
 }
 
-fn heard(state: &mut State, cluster: &[u8; 16], place: &Whereabouts) -> Result<(), Rejection> {
+fn heard(state: &mut State, cluster: &[u8; 16], place: &PartnerEndpoints) -> Result<(), Rejection> {
     let name = state.partner(cluster).map(|(name, _)| name.clone()).ok_or_else(|| unknown("of this id"))?;
     check_addresses(&place.addresses)?;
     state.partners.update(&name, |partner| partner.place = place.clone());
@@ -210,8 +210,8 @@ fn check_new(state: &State, name: &str, partner: &Partner, is_again: bool) -> Re
         None if state.partners.contains(&name.to_owned()) => {
             refuse(Code::Conflict, format!("{own} has another partner with the name {name}"))
         }
-        None if state.partners.len() >= PARTNERS => {
-            refuse(Code::Limit, format!("{own} has {PARTNERS} partners, the limit"))
+        None if state.partners.len() >= MAX_PARTNERS => {
+            refuse(Code::Limit, format!("{own} has {MAX_PARTNERS} partners, the limit"))
         }
         None => Ok(()),
     }
@@ -229,12 +229,12 @@ fn check_slug(what: &str, text: &str) -> Result<(), Rejection> {
 }
 
 fn check_addresses(addresses: &[String]) -> Result<(), Rejection> {
-    let is_one = |address: &String| address.len() <= ADDRESS_BYTES && address.bytes().all(|it| it.is_ascii_graphic());
-    if (1..=ADDRESSES).contains(&addresses.len()) && addresses.iter().all(is_one) {
+    let is_one = |address: &String| address.len() <= MAX_ADDRESS_BYTES && address.bytes().all(|it| it.is_ascii_graphic());
+    if (1..=MAX_ADDRESSES).contains(&addresses.len()) && addresses.iter().all(is_one) {
         return Ok(());
     }
     refuse(
         Code::InvalidSpec,
-        format!("a partner has 1 to {ADDRESSES} addresses, each up to {ADDRESS_BYTES} bytes of ASCII"),
+        format!("a partner has 1 to {MAX_ADDRESSES} addresses, each up to {MAX_ADDRESS_BYTES} bytes of ASCII"),
     )
 }

@@ -22,7 +22,7 @@ use crate::lease::Ruling;
 use crate::record::*;
 use crate::retry::REQUEUED_BY;
 use crate::state::State;
-use crate::transition::{self, By};
+use crate::transition::{self, Trigger};
 
 pub(super) fn hold(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result<Reply, Rejection> {
     if let Some((array, index)) = owned::waiting_task(state, id) {
@@ -79,7 +79,7 @@ pub(super) fn requeue(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> Result
             state.decide(ctx, token, ruling)
         })?,
         Some(phase @ Phase::Retrying { .. }) => state.change_job(ctx, id, |state, _| {
-            if let Some(next) = transition::next(&phase, By::BackoffOver) {
+            if let Some(next) = transition::next(&phase, Trigger::BackoffOver) {
                 state.tasks.update(&task, |task| task.value.phase = next.phase);
             }
         }),

@@ -13,7 +13,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::spans::{common, without};
 use crate::state::State;
-use crate::unbegun::HELD_RANGES;
+use crate::unbegun::MAX_HELD_RANGES;
 
 pub(super) fn apply(
     state: &mut State,
@@ -53,12 +53,12 @@ pub(super) fn apply(
 /// Refuses a change after which the array would have to keep too many ranges.
 pub(super) fn check_ranges(id: JobId, progress: &Progress) -> Result<(), Rejection> {
     let kept = progress.held_ranges();
-    if kept <= HELD_RANGES {
+    if kept <= MAX_HELD_RANGES {
         return Ok(());
     }
     let detail = format!(
         "array {id} would have {kept} ranges of tasks that are or were held and have not started, the limit is \
-         {HELD_RANGES}: name neighbours of those, or the whole array"
+         {MAX_HELD_RANGES}: name neighbours of those, or the whole array"
     );
     Err(Rejection::new(Code::Limit, detail))
 }

@@ -9,13 +9,13 @@ use crate::command::{Reply, SubmitJob};
 use crate::ctx::Ctx;
 use crate::id::*;
 use crate::lease::{Ruling, clip};
-use crate::loans::{Intake, LOANS, Offer};
+use crate::loans::{Intake, MAX_LOANS, Offer};
 use crate::record::*;
 use crate::state::State;
-use crate::transition::By;
+use crate::transition::Trigger;
 
 /// Results that are kept for one home, in case it is restored from a copy.
-const FILED: usize = 20_000;
+const MAX_FILED_RESULTS: usize = 20_000;
 
 pub(super) fn take_in(state: &mut State, ctx: &mut Ctx<'_>, name: &String, intake: &Intake) {
     let Some(home) = state.home_in(name, intake.life).map(|home| home.cluster) else { return };
@@ -75,7 +75,7 @@ fn take(state: &mut State, ctx: &mut Ctx<'_>, name: &String, offer: &Offer) {
         Ok(job) => guest.job = job,
         Err(why) => {
             let end = Some(End { why: clip(&why), ..End::default() });
-            guest.last = Some(News { loan, home_job: guest.home_job, end, ..News::default() });
+            guest.last = Some(GuestStatus { loan, home_job: guest.home_job, end, ..GuestStatus::default() });
         }
     }
     state.guests.insert(GuestKey { home: home.cluster, is_filed: false, loan }, guest);
@@ -91,8 +91,8 @@ fn submit_guest(
     if let Some(why) = &offer.declined {
         return Err(why.clone());
     }
-    if state.guests.len() >= LOANS && state.guests_of(home.cluster, false).count() >= LOANS {
-        return Err(format!("it has {LOANS} guests of {name}, the limit"));
+    if state.guests.len() >= MAX_LOANS && state.guests_of(home.cluster, false).count() >= MAX_LOANS {
+        return Err(format!("it has {MAX_LOANS} guests of {name}, the limit"));
     }
     let submit = Box::new(hosting.submission(offer.submit.clone()));
     let mut own = Ctx { actor: &hosting.account, request: None, changes: Vec::new(), ..*ctx };
@@ -120,7 +120,7 @@ impl Hosting {
         let (tenant, queue) = (self.tenant.clone(), "default".to_owned());
         let mut submit = SubmitJob { tenant, queue, hold: false, priority_class: String::new(), ..offered };
         submit.spec.priority = 0;
-        submit.spec.terms = submit.spec.terms.as_deref().and_then(spec::Terms::of_guest);
+        submit.spec.terms = submit.spec.terms.as_deref().and_then(spec::JobOptions::of_guest);
         submit.body.attached.iter_mut().for_each(|attached| attached.mail = Mail::default());
         submit
     }
@@ -141,7 +141,7 @@ pub(super) fn let_go(state: &mut State, ctx: &mut Ctx<'_>, (home, loan): ([u8; 1
             Some(_) if wish == Wish::Return => {}
             // An earlier verdict stands.
             Some(token) => drop(state.decide(ctx, token, Ruling::new(verdict, why))),
-            None => state.end_unstarted(ctx, TaskKey::only(id), By::Cancel, None),
+            None => state.end_unstarted(ctx, TaskKey::only(id), Trigger::Cancel, None),
         }
     });
 }
@@ -176,7 +176,7 @@ fn file(state: &mut State, key: GuestKey) {
 
 fn forget_old(state: &mut State, home: [u8; 16]) {
     let surplus =
-        if state.guests.len() > FILED { state.guests_of(home, true).count().saturating_sub(FILED) } else { 0 };
+        if state.guests.len() > MAX_FILED_RESULTS { state.guests_of(home, true).count().saturating_sub(MAX_FILED_RESULTS) } else { 0 };
     let kept_ms = state.meta.clock_ms.saturating_sub(state.meta.settings.history_keep_ms);
     let ended = state.guests_of(home, true).filter(|(_, guest)| guest.last.is_some()).enumerate();
     let old = ended.take_while(|(nth, (_, guest))| *nth < surplus || guest.at_ms < kept_ms);
@@ -223,7 +223,7 @@ impl State {
             at_ms: self.meta.real_ms().saturating_sub(self.meta.wall_ms.abs_diff(result.wall_ms)),
             why,
         };
-        let last = News { end: Some(end), ..self.news(key.loan, guest) };
+        let last = GuestStatus { end: Some(end), ..self.news(key.loan, guest) };
         if planted(Bug::ResultForgottenEarly) {
             return drop(self.guests.remove(&key));
         }

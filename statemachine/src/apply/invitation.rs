@@ -10,13 +10,13 @@ use crate::record::Invitation;
 use crate::state::State;
 
 /// Most invitations at a time.
-const LIMIT: usize = 1_000;
+const MAX_INVITATIONS: usize = 1_000;
 
 pub(super) fn invite(state: &mut State, invite: &Invite) -> Result<Reply, Rejection> {
     let (now_ms, open) = (state.meta.clock_ms, &state.meta.invitations);
     let live = open.iter().filter(|invitation| invitation.ends_ms > now_ms);
-    if live.clone().count() >= LIMIT {
-        return Err(Rejection::new(Code::Limit, format!("{LIMIT} invitations are open, which is the limit")));
+    if live.clone().count() >= MAX_INVITATIONS {
+        return Err(Rejection::new(Code::Limit, format!("{MAX_INVITATIONS} invitations are open, which is the limit")));
     }
     if live.clone().any(|invitation| invitation.secret == invite.secret) {
         return Err(Rejection::new(Code::Conflict, "another invitation has this secret"));

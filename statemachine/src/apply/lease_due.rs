@@ -11,7 +11,7 @@ use crate::record::*;
 use crate::state::State;
 
 /// Late nodes that the verdict names and that get blamed: a gang may have thousands.
-const CULPRITS: usize = 16;
+const MAX_BLAMED_NODES: usize = 16;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, token: Token, cause: DueCause) -> Result<Reply, Rejection> {
     let lease = &state.leases.get(&token).ok_or_else(|| stale(token))?.value;
@@ -58,7 +58,7 @@ fn culprits(lease: &Lease) -> Vec<NodeId> {
         (_, PartState::Prepared { .. }) => true,
         _ => false,
     };
-    lease.parts.iter().filter(waits_for).take(CULPRITS).map(|part| part.node).collect()
+    lease.parts.iter().filter(waits_for).take(MAX_BLAMED_NODES).map(|part| part.node).collect()
 }
 
 fn start_timeout(state: &mut State, ctx: &mut Ctx<'_>, token: Token, culprits: &[NodeId]) {

@@ -8,16 +8,16 @@ use super::host;
 use crate::ctx::Ctx;
 use crate::event::Change;
 use crate::id::*;
-use crate::lease::{ATTEMPT_ROWS, Ruling, clip};
-use crate::loans::{ATTEMPTS, Holdings, LOANS, Lend, OFFERS, Statement, TOKENS};
+use crate::lease::{MAX_ATTEMPT_ROWS, Ruling, clip};
+use crate::loans::{MAX_GUEST_ATTEMPTS, Holdings, MAX_LOANS, Lend, MAX_OFFERS, Statement, TOKENS_PER_LOAN};
 use crate::record::*;
 use crate::state::State;
-use crate::transition::By;
+use crate::transition::Trigger;
 
 pub(super) fn lend(state: &mut State, ctx: &mut Ctx<'_>, lends: &[Lend]) {
-    for lend in lends.iter().take(OFFERS) {
+    for lend in lends.iter().take(MAX_OFFERS) {
         let Some((partner, to_life)) = borrower(state, lend) else { continue };
-        let last = Token(state.meta.token.0.saturating_add(TOKENS));
+        let last = Token(state.meta.token.0.saturating_add(TOKENS_PER_LOAN));
         if last.generation() != state.meta.token.generation() {
             return;
         }
@@ -43,7 +43,7 @@ fn borrower(state: &State, lend: &Lend) -> Option<([u8; 16], Token)> {
         jobs < state.meta.settings.live_jobs && !state.has_orphan(lend.job.nth_task(progress.next_number()))
     });
     let may = job.spec.abroad()?.names(&lend.partner) && !state.meta.federation.asking.contains(&lend.partner);
-    let is_below_limit = state.index.loans.len() < LOANS || state.loans_to(partner.cluster).count() < LOANS;
+    let is_below_limit = state.index.loans.len() < MAX_LOANS || state.loans_to(partner.cluster).count() < MAX_LOANS;
     (waits && has_room && may && is_below_limit).then_some((partner.cluster, partner.life))
 }
 
@@ -61,7 +61,7 @@ pub(super) fn begin_towards(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) -> 
 fn begin_task(state: &mut State, ctx: &mut Ctx<'_>, array: JobId) -> Option<JobId> {
     let (tasks, progress) = state.jobs.get(&array)?.value.array()?;
     let index = tasks.index_of(progress.next_number()).filter(|_| progress.unheld(tasks) > 0)?;
-    let most = tasks.most_open(&state.meta.settings);
+    let most = tasks.max_open(&state.meta.settings);
     let (id, mut job) = state.next_element(TaskKey { job: array, index })?;
     (job.holds.after, job.holds.begin, job.holds.user) = (false, false, false);
     job.holds.orphan = state.has_orphan(id);
@@ -179,10 +179,10 @@ pub(super) fn stop_asking(state: &mut State, ctx: &mut Ctx<'_>, name: &str) {
 }
 
 /// Writes the guest's attempts, its checkpoint and its use into the job. `now_ms`: the partner's real time.
-fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &News, now_ms: u64) {
+fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &GuestStatus, now_ms: u64) {
     let Some((job, loan)) = state.jobs.get(&id).and_then(|job| Some((&job.value, job.value.loan()?))) else { return };
     let (key, tenant, most_retries, mut loan) = (TaskKey::only(id), job.tenant, job.spec.retry.max, loan.clone());
-    let (real_ms, stamp) = (state.meta.real_ms(), Stamp { attempts: news.stamp.attempts.min(ATTEMPTS), ..news.stamp });
+    let (real_ms, stamp) = (state.meta.real_ms(), GuestVersion { attempts: news.stamp.attempts.min(MAX_GUEST_ATTEMPTS), ..news.stamp });
     let here = |at_ms: u64| real_ms.saturating_sub(now_ms.saturating_sub(at_ms));
     let (more, token) = (stamp.attempts.saturating_sub(loan.attempts()), loan.token(stamp.attempts));
     if more > 0 {
@@ -193,12 +193,12 @@ fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &News, now_ms: 
             task.value.raise_fence(token, ctx.rev);
         });
         state.note_begin(id, token);
-        ctx.tell(Change::JobFenced { task: key, token });
+        ctx.emit(Change::JobFenced { task: key, token });
     }
     (loan.seen, loan.guest, loan.live) = (Some(stamp), news.guest, None);
     for tried in news.tried.iter().filter(|tried| (1..=stamp.attempts).contains(&tried.attempt)) {
         let (granted_ms, started_ms) = (here(tried.granted_ms), tried.started_ms.map(here));
-        let tried = Tried { granted_ms, started_ms, ended_ms: here(tried.ended_ms), ..tried.clone() };
+        let tried = RemoteAttempt { granted_ms, started_ms, ended_ms: here(tried.ended_ms), ..tried.clone() };
         match tried.verdict {
             Some(verdict) => write_attempt(state, id, &loan, &tried, verdict),
             None => loan.live = Some(tried),
@@ -213,7 +213,7 @@ fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &News, now_ms: 
             task.checkpoint = Some(Checkpoint { path, attempt, clock_ms: here(stamp.checkpoint_ms), step }.into());
         }
     });
-    state.charge_abroad(tenant, news.gpu_ms.saturating_sub(loan.gpu_ms));
+    state.charge_remote(tenant, news.gpu_ms.saturating_sub(loan.gpu_ms));
     (loan.retries, loan.gpu_ms) = (loan.retries.max(news.retries), loan.gpu_ms.max(news.gpu_ms));
     if stamp.attempts > 0 {
         loan.waits_since_ms = state.meta.clock_ms;
@@ -224,7 +224,7 @@ fn mirror(state: &mut State, ctx: &mut Ctx<'_>, id: JobId, news: &News, now_ms: 
     });
 }
 
-fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &Tried, verdict: VerdictKind) {
+fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &RemoteAttempt, verdict: VerdictKind) {
     let machines = tried.machines.iter().map(|(name, _)| name.clone()).collect();
     let row = AttemptRow {
         attempt: loan.attempts_before.saturating_add(tried.attempt),
@@ -239,12 +239,12 @@ fn write_attempt(state: &mut State, id: JobId, loan: &Loan, tried: &Tried, verdi
         preemptor: None,
         lost_gpu_ms: 0,
         consumed: tried.consumed,
-        stay: Some(Box::new(Stay { cluster: loan.cluster.clone(), guest: loan.guest, lease: tried.lease, machines })),
+        stay: Some(Box::new(GuestLocation { cluster: loan.cluster.clone(), guest: loan.guest, lease: tried.lease, machines })),
     };
     state.tasks.update(&TaskKey::only(id), |task| {
         let rows = &mut task.value.attempts;
         rows.extend(rows.back().is_none_or(|last| last.token < row.token).then_some(row));
-        rows.drain(..rows.len().saturating_sub(ATTEMPT_ROWS));
+        rows.drain(..rows.len().saturating_sub(MAX_ATTEMPT_ROWS));
     });
 }
 
@@ -257,7 +257,7 @@ pub(super) fn close(state: &mut State, id: JobId, remark: &str) -> Option<Loan> 
         lending.loan.take()
     })??;
     if let Some(live) = loan.live.clone() {
-        let lost = Tried { ended_ms: state.meta.real_ms(), text: remark.to_owned(), ..live };
+        let lost = RemoteAttempt { ended_ms: state.meta.real_ms(), text: remark.to_owned(), ..live };
         write_attempt(state, id, &loan, &lost, VerdictKind::Lost);
     }
     Some(loan)
@@ -269,7 +269,7 @@ fn finish(
     ctx: &mut Ctx<'_>,
     id: JobId,
     (end, outcome): (&End, TaskOutcome),
-    (news, now_ms): (&News, u64),
+    (news, now_ms): (&GuestStatus, u64),
 ) {
     let Some(loan) = close(state, id, &end.why) else { return };
     let key = TaskKey::only(id);
@@ -310,8 +310,8 @@ pub(super) fn end_if_due(state: &mut State, ctx: &mut Ctx<'_>, id: JobId) {
     state.settle_recovered(ctx, id);
     let Some(job) = state.jobs.get(&id).map(|job| &job.value).filter(|job| job.ended.is_none()) else { return };
     match job.lending().and_then(|lending| lending.skipped_by) {
-        Some(parent) => state.end_unstarted(ctx, TaskKey::only(id), By::Skip, Some(EndCause::Parent(parent))),
-        None if state.is_stopped(job) => state.end_unstarted(ctx, TaskKey::only(id), By::Cancel, None),
+        Some(parent) => state.end_unstarted(ctx, TaskKey::only(id), Trigger::Skip, Some(EndCause::Parent(parent))),
+        None if state.is_stopped(job) => state.end_unstarted(ctx, TaskKey::only(id), Trigger::Cancel, None),
         None => {}
     }
 }

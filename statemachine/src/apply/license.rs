@@ -12,9 +12,9 @@ use crate::record::{Counts, License};
 use crate::spec::JobSpec;
 use crate::state::State;
 
-const LICENSES: usize = 64;
+const MAX_LICENSES: usize = 64;
 /// Names that a refusal lists.
-const TOLD: usize = 20;
+const MAX_LISTED_NAMES: usize = 20;
 
 pub(super) fn set(state: &mut State, name: &str, count: u32) -> Result<Reply, Rejection> {
     let is_known = state.meta.licenses.contains_key(name);
@@ -28,8 +28,8 @@ pub(super) fn set(state: &mut State, name: &str, count: u32) -> Result<Reply, Re
     if !is_known && is_device(state, name) {
         return refuse(Code::Conflict, format!("{name:?} is a device of machines"));
     }
-    if !is_known && state.meta.licenses.len() >= LICENSES {
-        return refuse(Code::Limit, format!("there are {LICENSES} licenses, the limit"));
+    if !is_known && state.meta.licenses.len() >= MAX_LICENSES {
+        return refuse(Code::Limit, format!("there are {MAX_LICENSES} licenses, the limit"));
     }
     if count == 0 {
         state.meta.licenses.remove(name);
@@ -46,7 +46,7 @@ fn is_device(state: &State, name: &str) -> bool {
 }
 
 /// A submission names licenses and devices of machines alike: tells them apart, and refuses NOT_FOUND for any other name.
-pub(super) fn tell_apart(state: &State, spec: &mut JobSpec) -> Result<(), Rejection> {
+pub(super) fn split_licenses_from_devices(state: &State, spec: &mut JobSpec) -> Result<(), Rejection> {
     let Some(machines) = spec.shape.machines.as_mut().filter(|machines| !machines.devices.is_empty()) else {
         return Ok(());
     };
@@ -69,7 +69,7 @@ pub(super) fn tell_apart(state: &State, spec: &mut JobSpec) -> Result<(), Reject
 fn unknown(state: &State, name: &str) -> Rejection {
     let of_machines = state.nodes.iter().flat_map(|(_, node)| node.value.devices.iter().map(|(of, _)| of));
     let known: BTreeSet<&str> = of_machines.chain(state.meta.licenses.keys().map(String::as_str)).collect();
-    let told: Vec<&str> = known.into_iter().take(TOLD).collect();
+    let told: Vec<&str> = known.into_iter().take(MAX_LISTED_NAMES).collect();
     let known = if told.is_empty() { "none".to_owned() } else { told.join(", ") };
     let name = crate::lease::clip(name);
     let detail = format!("{name:?} is neither a device of a machine nor a license; known: {known}");

@@ -13,7 +13,7 @@ use crate::record::*;
 use crate::state::State;
 
 /// Locks that one session may hold or wait for; bounds the work when it ends.
-const LOCKS_PER_SESSION: usize = 1_024;
+const MAX_LOCKS_PER_SESSION: usize = 1_024;
 
 pub(super) fn acquire(state: &mut State, ctx: &mut Ctx<'_>, id: SessionId, name: &str) -> Result<Reply, Rejection> {
     let owner = state.sessions.get(&id).ok_or_else(|| unknown_session(id))?;
@@ -36,8 +36,8 @@ pub(super) fn acquire(state: &mut State, ctx: &mut Ctx<'_>, id: SessionId, name:
         let (held, limit) = (state.locks.len(), state.meta.settings.locks);
         return Err(Rejection::new(Code::Limit, format!("{held} locks are held, the limit is {limit}")));
     }
-    if owner.locks.len() >= LOCKS_PER_SESSION {
-        let detail = format!("session {id} holds {} locks, the limit is {LOCKS_PER_SESSION}", owner.locks.len());
+    if owner.locks.len() >= MAX_LOCKS_PER_SESSION {
+        let detail = format!("session {id} holds {} locks, the limit is {MAX_LOCKS_PER_SESSION}", owner.locks.len());
         return Err(Rejection::new(Code::Limit, detail));
     }
     if state.meta.token.next().is_none() {
@@ -84,7 +84,7 @@ fn grant_next(state: &mut State, ctx: &mut Ctx<'_>, name: &str) -> Option<Holder
         let next = state.locks.update(&key, |lock| lock.value.waiters.pop_front()).flatten();
         let Some(session) = next else {
             state.locks.remove(&key);
-            ctx.tell(Change::LockFree { name: key });
+            ctx.emit(Change::LockFree { name: key });
             return None;
         };
         if !state.sessions.contains(&session) && !planted(Bug::LockAfterSession) {
@@ -96,7 +96,7 @@ fn grant_next(state: &mut State, ctx: &mut Ctx<'_>, name: &str) -> Option<Holder
     state.locks.update(&key, |lock| lock.bump(ctx.rev));
     let lock = &state.locks.get(&key)?.value;
     let waiters = u32::try_from(lock.waiters.len()).unwrap_or(u32::MAX);
-    ctx.tell(Change::LockShown { name: key, holder: lock.holder, waiters });
+    ctx.emit(Change::LockShown { name: key, holder: lock.holder, waiters });
     lock.holder
 }
 

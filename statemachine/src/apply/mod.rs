@@ -57,12 +57,12 @@ mod update;
 
 pub use checkpoint::{RELAY_ACTOR, check_checkpoint_path};
 pub use gpu_health::RELEASED;
-pub use names::GANG_NODES;
+pub use names::MAX_GANG_NODES;
 pub use node_remove::REMOVED;
 pub use node_silent::FENCING_ACTOR;
 use planted::{Bug, planted};
-pub use register::{NODE_NAME_BYTES, NUMA_DOMAINS, are_labels};
-pub use submit::{GPU_TYPES, MAX_SIGNAL, RANKS_PER_NODE, RETRIES};
+pub use register::{MAX_NODE_NAME_BYTES, MAX_NUMA_DOMAINS, are_valid_labels};
+pub use submit::{MAX_GPU_TYPES, MAX_SIGNAL, MAX_RANKS_PER_NODE, MAX_RETRIES};
 
 use crate::audit::Draft;
 use crate::command::*;
@@ -73,7 +73,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::settings::Settings;
 use crate::state::State;
-use crate::storage::codec::Logged;
+use crate::storage::codec::DecodedEntry;
 
 /// The entry needs a newer binary. This replica must stop: if it skipped the entry, its state would differ from the
 /// others'.
@@ -119,7 +119,7 @@ impl State {
     /// Every replica runs this on the same entries and must reach the same state. So it must never read a clock, draw
     /// random numbers, do I/O or depend on hash order: the replicas would diverge without notice. It must never panic
     /// either: every replica would stop at the same entry, and again after each restart.
-    pub fn apply_logged(&mut self, Logged { entry, digests }: Logged) -> Result<Vec<Outcome>, TooNew> {
+    pub fn apply_logged(&mut self, DecodedEntry { entry, digests }: DecodedEntry) -> Result<Vec<Outcome>, TooNew> {
         if entry.level > LEVEL {
             return Err(TooNew { needs: entry.level });
         }
@@ -170,7 +170,7 @@ impl State {
             requests::Admitted::Known(reply) => return Outcome::Replayed(reply),
             requests::Admitted::Refused(rejection) => return Outcome::Rejected(rejection),
         };
-        let draft = if self.meta.level >= 2 { Draft::of(self, &cmd.actor, &cmd.body) } else { None };
+        let draft = if self.meta.level >= 2 { Draft::begin(self, &cmd.actor, &cmd.body) } else { None };
         let mut ctx = Ctx::new(self, salt, &cmd.actor, cmd.request);
         match self.dispatch(&mut ctx, cmd.body) {
             Ok(reply) => {
@@ -178,8 +178,8 @@ impl State {
                     requests::remember(self, id, digest, *reply);
                 }
                 self.finish(ctx);
-                if let Some((subject, change)) = draft.and_then(|draft| draft.told(self)) {
-                    self.add_act(&cmd.actor, &subject, &change);
+                if let Some((subject, change)) = draft.and_then(|draft| draft.describe(self)) {
+                    self.append_audit_entry(&cmd.actor, &subject, &change);
                 }
                 Outcome::Done(reply)
             }
@@ -275,7 +275,7 @@ impl State {
     pub(crate) fn show_node(&mut self, ctx: &mut Ctx<'_>, node: NodeId) {
         self.nodes.update(&node, |record| record.bump(ctx.rev));
         if let Some(record) = self.nodes.get(&node) {
-            ctx.tell(Change::NodeShown { node, record: Box::new(record.value.clone()) });
+            ctx.emit(Change::NodeShown { node, record: Box::new(record.value.clone()) });
         }
     }
 }

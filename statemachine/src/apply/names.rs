@@ -15,16 +15,16 @@ use crate::state::{HOUR_MS, State};
 
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// Names forgotten at one time, once an hour.
-const AT_ONCE: usize = 10_000;
+const MAX_NAMES_PER_SWEEP: usize = 10_000;
 /// Jobs in memory to search for uses of a name. If more are old enough to use it, no name is forgotten this time.
-const OLD_JOBS: usize = 100_000;
+const MAX_JOBS_SCANNED: usize = 100_000;
 /// GPU types reserved for machines: submissions can't use up the ids, so new machines can always join.
-pub(super) const FOR_MACHINES: u16 = 1_024;
-pub(super) const GPU_TYPE_BYTES: usize = 64;
+pub(super) const GPU_TYPES_RESERVED_FOR_NODES: u16 = 1_024;
+pub(super) const MAX_GPU_TYPE_BYTES: usize = 64;
 
 /// Whether this is a valid name of a GPU type, tenant, priority or reservation.
 pub(super) fn is_slug(name: &str) -> bool {
-    (1..=GPU_TYPE_BYTES).contains(&name.len())
+    (1..=MAX_GPU_TYPE_BYTES).contains(&name.len())
         && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-'))
 }
 
@@ -65,7 +65,7 @@ impl State {
 
     /// The number of a new type; from level 2 on, numbers of forgotten types are used again.
     fn next_gpu_type(&self) -> u16 {
-        let (next, last) = (self.meta.next_gpu_type, GpuTypeId::MOST - 1);
+        let (next, last) = (self.meta.next_gpu_type, GpuTypeId::MAX_COUNT - 1);
         if self.meta.level < 2 {
             return next;
         }
@@ -85,10 +85,10 @@ impl State {
             return Ok(());
         }
         let left = if self.meta.level < 2 {
-            usize::from(GpuTypeId::MOST.saturating_sub(self.meta.next_gpu_type))
+            usize::from(GpuTypeId::MAX_COUNT.saturating_sub(self.meta.next_gpu_type))
         } else {
             let all = NameKey::GpuType(GpuTypeId(0))..=NameKey::GpuType(GpuTypeId(u16::MAX));
-            usize::from(GpuTypeId::MOST - 1 - for_others).saturating_sub(self.names.range(all).count())
+            usize::from(GpuTypeId::MAX_COUNT - 1 - for_others).saturating_sub(self.names.range(all).count())
         };
         if fresh.len() > left {
             let detail = format!("{} new GPU types, {left} can still be named", fresh.len());
@@ -141,19 +141,19 @@ impl State {
 }
 
 /// Machines in the cluster.
-const NODES: u32 = 32_768;
+const MAX_NODES: u32 = 32_768;
 /// Machines in one gang.
-pub const GANG_NODES: u32 = 4_096;
+pub const MAX_GANG_NODES: u32 = 4_096;
 
 impl Settings {
     /// Raises the first release's limits to those of level 2, unless an operator set others.
     fn raise(&mut self) {
         let released = Settings::default();
         if self.nodes == released.nodes {
-            self.nodes = NODES;
+            self.nodes = MAX_NODES;
         }
         if self.parts_per_lease == released.parts_per_lease {
-            self.parts_per_lease = GANG_NODES;
+            self.parts_per_lease = MAX_GANG_NODES;
         }
     }
 }
@@ -166,7 +166,7 @@ pub(super) fn forget_unused(state: &mut State, before_ms: u64) {
     let kept_ms = state.meta.clock_ms.saturating_sub(state.meta.settings.history_keep_ms);
     let oldest_ms = state.buckets.iter().map(|(_, bucket)| bucket.oldest_ms).min().unwrap_or(kept_ms).min(kept_ms);
     let first_kept = day(oldest_ms);
-    let idle = state.index.last_use.iter().take_while(|(last, _)| *last < first_kept).take(AT_ONCE);
+    let idle = state.index.last_use.iter().take_while(|(last, _)| *last < first_kept).take(MAX_NAMES_PER_SWEEP);
     let idle: Vec<(u32, NameKey)> = idle.copied().collect();
     let Some((last, _)) = idle.last().copied() else { return };
     let Some(named) = named_in_memory(state, last) else { return };
@@ -202,7 +202,7 @@ fn named_in_memory(state: &State, last: u32) -> Option<BTreeSet<NameKey>> {
         if day(job.submitted_clock_ms) > last {
             break;
         }
-        if nth >= OLD_JOBS {
+        if nth >= MAX_JOBS_SCANNED {
             return None;
         }
         named.extend(names_of(job, state.tasks.get(&TaskKey::only(*id)).map(|task| &task.value)));
@@ -220,7 +220,7 @@ fn named_in_memory(state: &State, last: u32) -> Option<BTreeSet<NameKey>> {
     named.extend(state.priorities.iter().flat_map(|(_, class)| &class.tenants).map(|id| NameKey::Tenant(*id)));
     named.extend(state.runs.iter().map(|(id, _)| NameKey::User(*id)));
     for (_, window) in state.reservations.iter() {
-        if let Whom::Jobs { tenants, users } = &window.whom {
+        if let ReservationPurpose::Jobs { tenants, users } = &window.whom {
             named.extend(tenants.iter().map(|id| NameKey::Tenant(*id)));
             named.extend(users.iter().map(|id| NameKey::User(*id)));
         }

@@ -7,14 +7,14 @@
 
 use super::dependents::{self, Parents};
 use super::{reservation, submit};
-use crate::command::{Code, NewGpus, NewNeeds, Rejection};
+use crate::command::{Code, NewGpus, RequirementsUpdate, Rejection};
 use crate::id::*;
 use crate::record::*;
 use crate::state::State;
 
 /// What is left to do once all checks have passed.
 #[derive(Default)]
-pub(super) struct Judged {
+pub(super) struct ValidatedUpdate {
     /// Set if the shape is to change.
     gpu_types: Option<Vec<String>>,
     /// Set if the parents change.
@@ -22,12 +22,12 @@ pub(super) struct Judged {
 }
 
 /// Writes the needs into `spec`, a copy of the job's, and checks it.
-pub(super) fn judge(
+pub(super) fn validate(
     state: &State,
     (id, job): (JobId, &Job),
-    needs: &NewNeeds,
+    needs: &RequirementsUpdate,
     spec: &mut JobSpec,
-) -> Result<Judged, Rejection> {
+) -> Result<ValidatedUpdate, Rejection> {
     let conflict = |detail: String| Err(Rejection::new(Code::Conflict, detail));
     let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
     if matches!(task.map(|task| &task.phase), Some(Phase::Leased { .. })) {
@@ -45,9 +45,9 @@ pub(super) fn judge(
     if let Some(after) = &needs.after {
         spec.terms.get_or_insert_default().after.clone_from(after);
     }
-    submit::check_terms(state, spec)?;
-    let mut judged = Judged::default();
-    if *needs != (NewNeeds { labels: needs.labels.clone(), after: needs.after.clone(), ..NewNeeds::default() }) {
+    submit::check_options(state, spec)?;
+    let mut judged = ValidatedUpdate::default();
+    if *needs != (RequirementsUpdate { labels: needs.labels.clone(), after: needs.after.clone(), ..RequirementsUpdate::default() }) {
         let gpu_types = reshape(state, id, needs, spec)?;
         submit::check_needs(state, spec, &gpu_types)?;
         reservation::check_submission(state, state.user_name(job.user), job.tenant, spec)?;
@@ -58,13 +58,13 @@ pub(super) fn judge(
         if has_tasks || job.element().is_some() || task.is_some_and(|task| task.attempt > 0) {
             return conflict(format!("job {id} has begun: its dependencies can change only before its first start"));
         }
-        judged.parents = Some(dependents::judge_anew(state, id, spec)?);
+        judged.parents = Some(dependents::check_updated_parents(state, id, spec)?);
     }
     Ok(judged)
 }
 
 /// Changes the shape, and takes its types of GPUs out, as in a submission. Returns their names.
-fn reshape(state: &State, id: JobId, needs: &NewNeeds, spec: &mut JobSpec) -> Result<Vec<String>, Rejection> {
+fn reshape(state: &State, id: JobId, needs: &RequirementsUpdate, spec: &mut JobSpec) -> Result<Vec<String>, Rejection> {
     let wrong = |detail: String| Err(Rejection::new(Code::InvalidSpec, detail));
     let (nodes, doublings) = (spec.shape.nodes, spec.doublings());
     // A batch script for one machine would run on each of several.
@@ -105,7 +105,7 @@ fn reshape(state: &State, id: JobId, needs: &NewNeeds, spec: &mut JobSpec) -> Re
     }
 }
 
-impl Judged {
+impl ValidatedUpdate {
     /// Fills in what a submission gets when it is stored.
     pub(super) fn complete(&self, state: &mut State, spec: &mut JobSpec) {
         let Some(names) = &self.gpu_types else { return };
@@ -123,7 +123,7 @@ impl Judged {
         job.delay(parents.delayed_wall_ms);
         if let Some(progress) = job.progress_mut() {
             let freed = progress.next_number();
-            progress.paced = (parents.paced != 0).then_some(Paced { parents: parents.paced, freed, due: true });
+            progress.paced = (parents.paced != 0).then_some(DependencyProgress { parents: parents.paced, freed, due: true });
         }
     }
 }

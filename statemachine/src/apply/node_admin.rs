@@ -11,7 +11,7 @@ use crate::record::*;
 use crate::state::{State, Timer, TimerKind};
 
 /// Longest time until jobs on a drained node are preempted: a month.
-const EVICT_MS: u64 = 31 * 24 * 3_600_000;
+const MAX_EVICTION_DELAY_MS: u64 = 31 * 24 * 3_600_000;
 
 pub(super) fn apply(
     state: &mut State,
@@ -20,8 +20,8 @@ pub(super) fn apply(
     out: Option<&NodeOut>,
 ) -> Result<Reply, Rejection> {
     let node = &state.nodes.get(&id).ok_or_else(|| unknown_node(id))?.value;
-    if let Some(ms) = out.and_then(|out| out.evict_in_ms).filter(|ms| *ms > EVICT_MS) {
-        return Err(Rejection::new(Code::InvalidSpec, format!("evict_in_ms is {ms}, the limit is {EVICT_MS}")));
+    if let Some(ms) = out.and_then(|out| out.evict_in_ms).filter(|ms| *ms > MAX_EVICTION_DELAY_MS) {
+        return Err(Rejection::new(Code::InvalidSpec, format!("evict_in_ms is {ms}, the limit is {MAX_EVICTION_DELAY_MS}")));
     }
     if state.meta.level >= 2 && node.admin.is_shut_out() {
         let detail = format!(

@@ -46,7 +46,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, id: NodeId) -> Result<
     state.names.insert(NameKey::Node(id), node.name.clone());
     state.index.removed_nodes.insert((node.name.clone(), id));
     state.note_use(NameKey::Node(id));
-    ctx.tell(Change::NodeGone { node: id, name: node.name, gpus });
+    ctx.emit(Change::NodeGone { node: id, name: node.name, gpus });
     DONE
 }
 

@@ -9,7 +9,7 @@ use crate::ctx::DONE;
 use crate::record::Partition;
 use crate::state::State;
 
-const PARTITIONS: usize = 64;
+const MAX_PARTITIONS: usize = 64;
 
 pub(super) fn set(state: &mut State, name: &str, partition: Option<&Partition>) -> Result<Reply, Rejection> {
     let partitions = &mut state.meta.partitions;
@@ -26,8 +26,8 @@ pub(super) fn set(state: &mut State, name: &str, partition: Option<&Partition>) 
     if partition.max_limit_ms > 0 && partition.default_limit_ms > partition.max_limit_ms {
         return refuse(Code::InvalidSpec, "default_limit_ms is above max_limit_ms".into());
     }
-    if !partitions.contains_key(name) && partitions.len() >= PARTITIONS {
-        return refuse(Code::Limit, format!("there are {PARTITIONS} partitions, the limit"));
+    if !partitions.contains_key(name) && partitions.len() >= MAX_PARTITIONS {
+        return refuse(Code::Limit, format!("there are {MAX_PARTITIONS} partitions, the limit"));
     }
     if partition.is_default {
         partitions.values_mut().for_each(|other| other.is_default = false);

@@ -10,7 +10,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::spec::{AfterKind, JobSpec};
 use crate::state::State;
-use crate::transition::By;
+use crate::transition::Trigger;
 
 /// What to do with the array's next task that is not free.
 enum Next {
@@ -24,7 +24,7 @@ enum Next {
 }
 
 /// The parents that a new array waits for task by task, as bits; refuses one with other indexes.
-pub(super) fn of_new(state: &State, spec: &JobSpec) -> Result<u64, Rejection> {
+pub(super) fn check_new_array(state: &State, spec: &JobSpec) -> Result<u64, Rejection> {
     let mut parents = 0;
     let Some(own) = spec.array() else { return Ok(0) };
     for (bit, after) in spec.after().iter().enumerate().filter(|(_, after)| after.kind == AfterKind::Corr) {
@@ -63,7 +63,7 @@ fn known_of_all(state: &State, bit: usize, parent: JobId) -> Result<(), Rejectio
 }
 
 /// Looks at arrays whose tasks wait for peers, at most `steps` tasks. Returns the steps that are left.
-pub(super) fn look(state: &mut State, salt: u64, steps: u32) -> u32 {
+pub(super) fn advance(state: &mut State, salt: u64, steps: u32) -> u32 {
     let mut left = steps;
     if state.index.pacing.is_empty() {
         return left;
@@ -82,7 +82,7 @@ pub(super) fn look(state: &mut State, salt: u64, steps: u32) -> u32 {
                 match next {
                     Next::Free(nth) | Next::Skip(nth, _) => paced.freed = nth.saturating_add(1),
                     Next::Wait => paced.due = false,
-                    Next::Over => *paced = Paced { parents: 0, due: false, ..*paced },
+                    Next::Over => *paced = DependencyProgress { parents: 0, due: false, ..*paced },
                 }
                 progress.pass_gaps();
             });
@@ -126,7 +126,7 @@ fn skip(state: &mut State, ctx: &mut Ctx<'_>, array: JobId, peer: JobId) {
     state.count_begun(ctx, array, id);
     state.change_job(ctx, id, |state, ctx| {
         state.insert_element(ctx, id, job);
-        state.end_unstarted(ctx, TaskKey::only(id), By::Skip, Some(EndCause::Parent(peer)));
+        state.end_unstarted(ctx, TaskKey::only(id), Trigger::Skip, Some(EndCause::Parent(peer)));
     });
 }
 

@@ -9,14 +9,14 @@ use crate::record::{AccessToken, Person, Role};
 use crate::state::State;
 
 /// Most people with a role of their own.
-const PEOPLE: usize = 100_000;
+const MAX_PEOPLE: usize = 100_000;
 /// Most tokens, in all and of one person.
-const TOKENS: usize = 10_000;
-const TOKENS_EACH: usize = 100;
+const MAX_TOKENS: usize = 10_000;
+const MAX_TOKENS_PER_USER: usize = 100;
 /// Longest name, in bytes.
-const NAME_BYTES: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 /// A token that has ended is kept for so long, so that its refusal can say when it ended.
-const KEPT_MS: u64 = 30 * 24 * 3_600_000;
+const EXPIRED_TOKEN_RETENTION_MS: u64 = 30 * 24 * 3_600_000;
 
 pub(super) fn set(state: &mut State, ctx: &Ctx<'_>, name: &str, role: Role) -> Result<Reply, Rejection> {
     // The first one is the cluster's founder, whom the founding replica names.
@@ -29,8 +29,8 @@ pub(super) fn set(state: &mut State, ctx: &Ctx<'_>, name: &str, role: Role) -> R
         let detail = "root is always an admin: it can read the CA's key on a replica's machine";
         return Err(Rejection::new(Code::InvalidSpec, detail));
     }
-    if state.people.len() >= PEOPLE && !state.people.contains(&name.to_owned()) {
-        return Err(Rejection::new(Code::Limit, format!("{PEOPLE} people have roles, which is the limit")));
+    if state.people.len() >= MAX_PEOPLE && !state.people.contains(&name.to_owned()) {
+        return Err(Rejection::new(Code::Limit, format!("{MAX_PEOPLE} people have roles, which is the limit")));
     }
     state.people.insert(name.to_owned(), Person { role });
     DONE
@@ -55,12 +55,12 @@ pub(super) fn create_token(state: &mut State, ctx: &Ctx<'_>, create: &CreateToke
         return Err(Rejection::new(Code::Conflict, detail));
     }
     let now_ms = state.meta.clock_ms;
-    let is_over = |(_, token): &(&String, &AccessToken)| token.ends_ms.saturating_add(KEPT_MS) <= now_ms;
+    let is_over = |(_, token): &(&String, &AccessToken)| token.ends_ms.saturating_add(EXPIRED_TOKEN_RETENTION_MS) <= now_ms;
     let kept: Vec<&AccessToken> = state.access.iter().filter(|row| !is_over(row)).map(|(_, token)| token).collect();
     let (all, of_user) = (kept.len(), kept.iter().filter(|token| token.user == *user).count());
-    if all >= TOKENS || of_user >= TOKENS_EACH {
+    if all >= MAX_TOKENS || of_user >= MAX_TOKENS_PER_USER {
         let detail = format!(
-            "there are {all} tokens, {of_user} of them {user}'s; the limits are {TOKENS} and {TOKENS_EACH}: revoke some"
+            "there are {all} tokens, {of_user} of them {user}'s; the limits are {MAX_TOKENS} and {MAX_TOKENS_PER_USER}: revoke some"
         );
         return Err(Rejection::new(Code::Limit, detail));
     }
@@ -90,10 +90,10 @@ pub(super) fn revoke_token(state: &mut State, ctx: &Ctx<'_>, name: &str) -> Resu
 
 pub(super) fn check_name(field: &str, name: &str, may_be_empty: bool) -> Result<(), Rejection> {
     let is_plain = name.chars().all(|c| !c.is_control() && !c.is_whitespace());
-    if is_plain && name.len() <= NAME_BYTES && (may_be_empty || !name.is_empty()) {
+    if is_plain && name.len() <= MAX_NAME_BYTES && (may_be_empty || !name.is_empty()) {
         return Ok(());
     }
-    let detail = format!("{field} has {} bytes; 1 to {NAME_BYTES} without blanks and control characters", name.len());
+    let detail = format!("{field} has {} bytes; 1 to {MAX_NAME_BYTES} without blanks and control characters", name.len());
     Err(Rejection::new(Code::InvalidSpec, detail))
 }
 

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use planted::{Bug, planted};
 
-use crate::command::{Code, Place, PlacePart, Plan, Rejection, Reply};
+use crate::command::{Code, TaskPlacement, PlacementPart, Plan, Rejection, Reply};
 use crate::ctx::Ctx;
 use crate::domain::Level;
 use crate::event::Change;
@@ -20,23 +20,23 @@ use crate::loans;
 use crate::record::*;
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
-use crate::transition::{self, By};
+use crate::transition::{self, Trigger};
 
 /// Placements of one command; bounds its work and its events.
-const PLACES: usize = 4_096;
+const MAX_PLACEMENTS: usize = 4_096;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, plan: &Plan) -> Result<Reply, Rejection> {
-    if plan.places.len() > PLACES {
-        let detail = format!("places has {} items, the limit is {PLACES}", plan.places.len());
+    if plan.places.len() > MAX_PLACEMENTS {
+        let detail = format!("places has {} items, the limit is {MAX_PLACEMENTS}", plan.places.len());
         return Err(Rejection::new(Code::Limit, detail));
     }
     Ok(Reply::Plan(plan.places.iter().map(|place| grant(state, ctx, place)).collect()))
 }
 
-fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, Rejection> {
+fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &TaskPlacement) -> Result<Token, Rejection> {
     let job = check_task(state, place)?;
     let (claimant, masks) = check_room(state, &job.spec, place)?;
-    let amounts = state.amounts_of(place.parts.iter().map(PlacePart::takes));
+    let amounts = state.amounts_of(place.parts.iter().map(PlacementPart::takes));
     // Resources claimed for other tasks count against their tenants. This task's own claim was checked when it was
     // made.
     let bounded =
@@ -66,7 +66,7 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, R
         }
         state.touch_task(task);
         state.tasks.update(&task, |task| {
-            if let Some(next) = transition::next(&task.value.phase, By::Grant { token }) {
+            if let Some(next) = transition::next(&task.value.phase, Trigger::Grant { token }) {
                 task.value.phase = next.phase;
                 task.value.attempt = place.attempt;
             }
@@ -76,11 +76,11 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, R
         if let Some(job) = state.jobs.get(&task.job) {
             state.index.count_lease(token, &job.value, true);
         }
-        ctx.tell(Change::JobFenced { task, token });
+        ctx.emit(Change::JobFenced { task, token });
         fence_gpus(state, ctx, token, &lease.parts);
         state.note_begin(task.job, token);
         // With this attempt a guest has used up the tokens of its loan.
-        if place.attempt >= loans::ATTEMPTS && state.jobs.get(&task.job).is_some_and(|job| job.value.origin().is_some())
+        if place.attempt >= loans::MAX_GUEST_ATTEMPTS && state.jobs.get(&task.job).is_some_and(|job| job.value.origin().is_some())
         {
             state.stop_guest(task.job, ctx.rev);
         }
@@ -90,7 +90,7 @@ fn grant(state: &mut State, ctx: &mut Ctx<'_>, place: &Place) -> Result<Token, R
 }
 
 /// The GPU masks of the parts, and the task whose claim they use.
-fn check_room(state: &State, spec: &JobSpec, place: &Place) -> Result<(TaskKey, Vec<u128>), Rejection> {
+fn check_room(state: &State, spec: &JobSpec, place: &TaskPlacement) -> Result<(TaskKey, Vec<u128>), Rejection> {
     let mut refusal = None;
     for task in state.claimants(place) {
         match check_parts(state, task, spec, &place.parts) {
@@ -101,7 +101,7 @@ fn check_room(state: &State, spec: &JobSpec, place: &Place) -> Result<(TaskKey, 
     Err(refusal.unwrap_or_else(|| Rejection::new(Code::Claimed, "no claim fits the placement")))
 }
 
-fn check_task<'a>(state: &'a State, place: &Place) -> Result<&'a Job, Rejection> {
+fn check_task<'a>(state: &'a State, place: &TaskPlacement) -> Result<&'a Job, Rejection> {
     let job = waiting_job(state, place.task)?;
     let next = state.tasks.get(&place.task).map_or(0, |task| task.value.attempt).saturating_add(1);
     if place.attempt != next {
@@ -141,7 +141,7 @@ pub(super) fn waiting_job(state: &State, key: TaskKey) -> Result<&Job, Rejection
     Ok(job)
 }
 
-impl PlacePart {
+impl PlacementPart {
     /// What `State::amounts_of` needs of a part.
     pub fn takes(&self) -> (NodeId, &[u8], &[u16], u64) {
         (self.node, &self.gpu_order, &self.cores_by_numa, self.mem_mib)
@@ -153,9 +153,9 @@ pub(super) fn check_parts(
     state: &State,
     task: TaskKey,
     spec: &JobSpec,
-    parts: &[PlacePart],
+    parts: &[PlacementPart],
 ) -> Result<Vec<u128>, Rejection> {
-    let shape = cut_for(spec, parts)?;
+    let shape = shape_for_parts(spec, parts)?;
     check_gang(state, &shape, parts, |part| {
         state.may_use(spec, part.node)?;
         check_part(state, task, &shape, part)
@@ -163,7 +163,7 @@ pub(super) fn check_parts(
 }
 
 /// The job's shape when cut into these parts.
-pub(super) fn cut_for<'a>(spec: &'a JobSpec, parts: &[PlacePart]) -> Result<Cow<'a, Shape>, Rejection> {
+pub(super) fn shape_for_parts<'a>(spec: &'a JobSpec, parts: &[PlacementPart]) -> Result<Cow<'a, Shape>, Rejection> {
     let gpus = parts.iter().fold(0usize, |sum, part| sum.saturating_add(part.gpu_order.len()));
     spec.shape_of(parts.len(), gpus).ok_or_else(|| {
         let sizes: Vec<String> = spec.sizes().map(|size| size.to_string()).collect();
@@ -177,8 +177,8 @@ pub(super) fn cut_for<'a>(spec: &'a JobSpec, parts: &[PlacePart]) -> Result<Cow<
 pub(super) fn check_gang(
     state: &State,
     shape: &Shape,
-    parts: &[PlacePart],
-    check_part: impl Fn(&PlacePart) -> Result<(u128, Option<GpuTypeId>), Rejection>,
+    parts: &[PlacementPart],
+    check_part: impl Fn(&PlacementPart) -> Result<(u128, Option<GpuTypeId>), Rejection>,
 ) -> Result<Vec<u128>, Rejection> {
     if parts.len() != usize::from(shape.nodes) {
         let detail = format!("the placement has {} parts, the gang needs {}", parts.len(), shape.nodes);
@@ -209,7 +209,7 @@ fn check_part(
     state: &State,
     task: TaskKey,
     shape: &Shape,
-    part: &PlacePart,
+    part: &PlacementPart,
 ) -> Result<(u128, Option<GpuTypeId>), Rejection> {
     let missing = || Rejection::new(Code::NodeNotReady, format!("there is no node {}", part.node));
     let node = &state.nodes.get(&part.node).ok_or_else(missing)?.value;
@@ -245,7 +245,7 @@ pub(super) fn check_lease(
     Err(Rejection::new(Code::Limit, detail))
 }
 
-pub(super) fn check_epoch(node: &Node, part: &PlacePart) -> Result<(), Rejection> {
+pub(super) fn check_epoch(node: &Node, part: &PlacementPart) -> Result<(), Rejection> {
     if node.epoch == part.epoch {
         return Ok(());
     }
@@ -266,7 +266,7 @@ pub(super) fn no_fit(node: &Node, why: &NoFit) -> Rejection {
 }
 
 /// A single machine starts at once; several wait at the barrier until each is prepared.
-fn build_lease(state: &State, place: &Place, masks: &[u128], ttl_ms: u64, ranks: u16) -> Lease {
+fn build_lease(state: &State, place: &TaskPlacement, masks: &[u128], ttl_ms: u64, ranks: u16) -> Lease {
     let alone = place.parts.len() == 1;
     let now = state.meta.clock_ms;
     let parts = place.parts.iter().zip(masks).enumerate().map(|(nth, (part, mask))| Part {
@@ -297,7 +297,7 @@ fn build_lease(state: &State, place: &Place, masks: &[u128], ttl_ms: u64, ranks:
         paused_ms: state.meta.paused_ms,
         told_start_ms: 0,
         consumed: Consumption::default(),
-        fetch: Fetch::default(),
+        fetch: ImagePull::default(),
     }
 }
 
@@ -322,6 +322,6 @@ pub(super) fn fence_gpus(state: &mut State, ctx: &mut Ctx<'_>, token: Token, par
     }
 
     if !gpus.is_empty() {
-        ctx.tell(Change::GpusFenced { token, gpus });
+        ctx.emit(Change::GpusFenced { token, gpus });
     }
 }

@@ -5,27 +5,27 @@
 use super::tenant;
 use crate::command::{Code, Rejection, Reply, SetPolicy};
 use crate::ctx::DONE;
-use crate::settings::{Planning, UNLIMITED_LEASE_MS};
+use crate::settings::{Planning, UNLIMITED_LEASE_TTL_MS};
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::State;
 
 /// Planned starts per pool; each costs the planner a look at every machine.
-pub(crate) const RESERVATIONS: u32 = 64;
+pub(crate) const MAX_PLANNED_STARTS: u32 = 64;
 /// The shortest waiting time after which a task may be raised, in ms.
-pub(crate) const LEAST_AGE_MS: u64 = 60_000;
+pub(crate) const MIN_AGING_DELAY_MS: u64 = 60_000;
 /// The longest time that can be set during which an attempt is safe from preemption: a month.
-const MIN_RUN_MS: u64 = 31 * 24 * 3_600_000;
+const MAX_PROTECTED_RUN_MS: u64 = 31 * 24 * 3_600_000;
 /// The highest limit on preemptions of one job.
-const PREEMPTIONS: u32 = 1_000;
+const MAX_PREEMPTIONS: u32 = 1_000;
 /// GPU time of a turn: a year of a thousand GPUs.
-const TURN_GPU_MS: u64 = 1_000 * 366 * 24 * 3_600_000;
+const MAX_TURN_GPU_MS: u64 = 1_000 * 366 * 24 * 3_600_000;
 /// A turn shorter than a second would be spent on starts.
-const TURN_RUN_MS: std::ops::RangeInclusive<u64> = 1_000..=MIN_RUN_MS;
+const TURN_RUN_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=MAX_PROTECTED_RUN_MS;
 /// A claim keeps GPUs idle: it lasts at least as long as a start takes, at most an hour.
-const CLAIM_MS: std::ops::RangeInclusive<u64> = 1_000..=3_600_000;
+const CLAIM_TTL_RANGE_MS: std::ops::RangeInclusive<u64> = 1_000..=3_600_000;
 /// A job's kill grace is at most a quarter of its lease, and 30 s by default: so the shortest lease is 120 s.
-const LEASE_MS: std::ops::RangeInclusive<u64> = 120_000..=24 * 3_600_000;
-const URL_BYTES: usize = 512;
+const LEASE_TTL_RANGE_MS: std::ops::RangeInclusive<u64> = 120_000..=24 * 3_600_000;
+const MAX_URL_BYTES: usize = 512;
 
 pub(super) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection> {
     let now = &state.meta.settings.planning;
@@ -49,7 +49,7 @@ pub(super) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
     {
         return Err(tenant::unknown_priority(class));
     }
-    let wrong = planning.wrong(state.meta.level);
+    let wrong = planning.validation_errors(state.meta.level);
     if !wrong.is_empty() {
         return Err(Rejection::new(Code::InvalidSpec, wrong.join("; ")));
     }
@@ -63,42 +63,42 @@ pub(super) fn set(state: &mut State, set: &SetPolicy) -> Result<Reply, Rejection
 
 impl Planning {
     /// What is out of bounds, with the bounds.
-    pub(crate) fn wrong(&self, level: u16) -> Vec<String> {
+    pub(crate) fn validation_errors(&self, level: u16) -> Vec<String> {
         let mut wrong = Vec::new();
-        if self.trace_collector.len() > URL_BYTES {
+        if self.trace_collector.len() > MAX_URL_BYTES {
             wrong.push(format!(
-                "the URL of trace_collector has {} bytes, the limit is {URL_BYTES}",
+                "the URL of trace_collector has {} bytes, the limit is {MAX_URL_BYTES}",
                 self.trace_collector.len()
             ));
         }
-        if self.reservations > RESERVATIONS {
-            wrong.push(format!("reservations is {}, the limit is {RESERVATIONS}", self.reservations));
+        if self.reservations > MAX_PLANNED_STARTS {
+            wrong.push(format!("reservations is {}, the limit is {MAX_PLANNED_STARTS}", self.reservations));
         }
         for (name, age) in [("aged_after_ms", self.aged_after_ms), ("turn_wait_ms", self.turn_wait_ms)] {
-            if age != 0 && !(LEAST_AGE_MS..=MAX_LIMIT_MS).contains(&age) {
-                wrong.push(format!("{name} is {age}, must be {LEAST_AGE_MS} to {MAX_LIMIT_MS}, or 0 for never"));
+            if age != 0 && !(MIN_AGING_DELAY_MS..=MAX_LIMIT_MS).contains(&age) {
+                wrong.push(format!("{name} is {age}, must be {MIN_AGING_DELAY_MS} to {MAX_LIMIT_MS}, or 0 for never"));
             }
         }
-        if self.min_run_ms > MIN_RUN_MS {
-            wrong.push(format!("min_run_ms is {}, the limit is {MIN_RUN_MS}", self.min_run_ms));
+        if self.min_run_ms > MAX_PROTECTED_RUN_MS {
+            wrong.push(format!("min_run_ms is {}, the limit is {MAX_PROTECTED_RUN_MS}", self.min_run_ms));
         }
-        if self.preemptions > PREEMPTIONS {
-            wrong.push(format!("preemptions is {}, the limit is {PREEMPTIONS}", self.preemptions));
+        if self.preemptions > MAX_PREEMPTIONS {
+            wrong.push(format!("preemptions is {}, the limit is {MAX_PREEMPTIONS}", self.preemptions));
         }
-        if !CLAIM_MS.contains(&self.claim_ms) {
-            let (least, most) = (CLAIM_MS.start(), CLAIM_MS.end());
+        if !CLAIM_TTL_RANGE_MS.contains(&self.claim_ms) {
+            let (least, most) = (CLAIM_TTL_RANGE_MS.start(), CLAIM_TTL_RANGE_MS.end());
             wrong.push(format!("claim_ms is {}, must be {least} to {most}", self.claim_ms));
         }
-        if self.turn_gpu_ms > TURN_GPU_MS {
-            wrong.push(format!("turn_gpu_ms is {}, the limit is {TURN_GPU_MS}", self.turn_gpu_ms));
+        if self.turn_gpu_ms > MAX_TURN_GPU_MS {
+            wrong.push(format!("turn_gpu_ms is {}, the limit is {MAX_TURN_GPU_MS}", self.turn_gpu_ms));
         }
-        if !TURN_RUN_MS.contains(&self.turn_run_ms) {
-            let (least, most) = (TURN_RUN_MS.start(), TURN_RUN_MS.end());
+        if !TURN_RUN_RANGE_MS.contains(&self.turn_run_ms) {
+            let (least, most) = (TURN_RUN_RANGE_MS.start(), TURN_RUN_RANGE_MS.end());
             wrong.push(format!("turn_run_ms is {}, must be {least} to {most}", self.turn_run_ms));
         }
-        let is_unlimited = self.lease_ms == UNLIMITED_LEASE_MS && level >= 3;
-        if self.lease_ms != 0 && !is_unlimited && !LEASE_MS.contains(&self.lease_ms) {
-            let (least, most) = (LEASE_MS.start(), LEASE_MS.end());
+        let is_unlimited = self.lease_ms == UNLIMITED_LEASE_TTL_MS && level >= 3;
+        if self.lease_ms != 0 && !is_unlimited && !LEASE_TTL_RANGE_MS.contains(&self.lease_ms) {
+            let (least, most) = (LEASE_TTL_RANGE_MS.start(), LEASE_TTL_RANGE_MS.end());
             wrong.push(format!("lease_ms is {}, must be {least} to {most}", self.lease_ms));
         }
         wrong

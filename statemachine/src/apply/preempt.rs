@@ -9,20 +9,20 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan;
-use crate::command::{Code, PlacePart, Preempt, Rejection, Reply, stale};
+use crate::command::{Code, PlacementPart, Preempt, Rejection, Reply, stale};
 use crate::ctx::{Ctx, DONE};
 use crate::fit;
 use crate::id::*;
 use crate::lease::Ruling;
-use crate::preemption::{Ground, Headroom, Rights};
+use crate::preemption::{Ground, Headroom, PreemptionRights};
 use crate::record::*;
 use crate::spec::{JobSpec, Shape};
 use crate::state::State;
 
 /// Leases that one command may end; bounds its work and its events.
-const VICTIMS: usize = 1_024;
+const MAX_VICTIMS: usize = 1_024;
 /// Claims at any time.
-const CLAIMS: usize = 1_000;
+const MAX_CLAIMS: usize = 1_000;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, preempt: &Preempt) -> Result<Reply, Rejection> {
     let preempt = &for_next_task(state, preempt)?;
@@ -30,13 +30,13 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, preempt: &Preempt) -> 
     check_counts(state, preempt)?;
     let job = plan::waiting_job(state, state.front_of(task))?;
     check_room(state, preempt, &job.spec)?;
-    let amounts = state.amounts_of(preempt.parts.iter().map(PlacePart::takes));
+    let amounts = state.amounts_of(preempt.parts.iter().map(PlacementPart::takes));
     let headroom = Headroom::new(state, task, &BTreeMap::new(), []);
     if let Some(hit) = headroom.hit(&amounts, &preempt.victims) {
         return Err(Rejection::new(Code::Quota, state.quota_text(&hit)));
     }
     let grounds = check_rights(state, preempt, &amounts)?;
-    let shape = plan::cut_for(&job.spec, &preempt.parts)?;
+    let shape = plan::shape_for_parts(&job.spec, &preempt.parts)?;
     check_need(state, preempt, &shape, |leaving| headroom.hit(&amounts, leaving).is_none())?;
 
     let (priority, tenant) = (job.spec.priority, state.tenants.get(&job.tenant).map_or("", |tenant| &tenant.name));
@@ -83,8 +83,8 @@ fn for_next_task<'a>(state: &State, preempt: &'a Preempt) -> Result<Cow<'a, Pree
 fn check_counts(state: &State, preempt: &Preempt) -> Result<(), Rejection> {
     let limit = |detail: String| Err(Rejection::new(Code::Limit, detail));
     let victims = preempt.victims.len();
-    if !(1..=VICTIMS).contains(&victims) {
-        return limit(format!("victims has {victims} items, must have 1 to {VICTIMS}"));
+    if !(1..=MAX_VICTIMS).contains(&victims) {
+        return limit(format!("victims has {victims} items, must have 1 to {MAX_VICTIMS}"));
     }
     if preempt.victims.iter().collect::<BTreeSet<_>>().len() < victims {
         return Err(Rejection::new(Code::InvalidSpec, "victims names a lease twice"));
@@ -93,15 +93,15 @@ fn check_counts(state: &State, preempt: &Preempt) -> Result<(), Rejection> {
         let detail = format!("room is being made for job {} already", preempt.task.job);
         return Err(Rejection::new(Code::Conflict, detail));
     }
-    if state.claims.len() >= CLAIMS {
-        return limit(format!("room is being made for {CLAIMS} tasks, the limit"));
+    if state.claims.len() >= MAX_CLAIMS {
+        return limit(format!("room is being made for {MAX_CLAIMS} tasks, the limit"));
     }
     Ok(())
 }
 
 /// The parts fit once the victims, and all leases with an earlier verdict, have drained.
 fn check_room(state: &State, preempt: &Preempt, spec: &JobSpec) -> Result<(), Rejection> {
-    let shape = plan::cut_for(spec, &preempt.parts)?;
+    let shape = plan::shape_for_parts(spec, &preempt.parts)?;
     plan::check_gang(state, &shape, &preempt.parts, |part| {
         state.may_use(spec, part.node)?;
         fits_without(state, preempt.task, &preempt.victims, &shape, part)
@@ -114,7 +114,7 @@ fn fits_without(
     task: TaskKey,
     leaving: &[Token],
     shape: &Shape,
-    part: &PlacePart,
+    part: &PlacementPart,
 ) -> Result<(u128, Option<GpuTypeId>), Rejection> {
     let missing = || Rejection::new(Code::NodeNotReady, format!("there is no node {}", part.node));
     let node = &state.nodes.get(&part.node).ok_or_else(missing)?.value;
@@ -133,7 +133,7 @@ fn check_rights(state: &State, preempt: &Preempt, amounts: &Amounts) -> Result<V
         );
         Rejection::new(Code::VictimProtected, detail)
     };
-    let mut rights = Rights::new(state, preempt.task, amounts, &BTreeMap::new()).ok_or_else(no_ground)?;
+    let mut rights = PreemptionRights::new(state, preempt.task, amounts, &BTreeMap::new()).ok_or_else(no_ground)?;
     let mut grounds = Vec::with_capacity(preempt.victims.len());
     for victim in &preempt.victims {
         grounds.push(rights.against(*victim).map_err(|why| state.refusal(*victim, why))?);
@@ -153,7 +153,7 @@ fn check_need(
         let lease = &state.leases.get(victim).ok_or_else(|| stale(*victim))?.value;
         let others: Vec<Token> = preempt.victims.iter().filter(|other| *other != victim).copied().collect();
         let shared = preempt.parts.iter().filter(|part| lease.parts.iter().any(|held| held.node == part.node));
-        let fits = |part: &PlacePart| fits_without(state, preempt.task, &others, shape, part).is_ok();
+        let fits = |part: &PlacementPart| fits_without(state, preempt.task, &others, shape, part).is_ok();
         if shared.into_iter().all(fits) && has_headroom(&others) {
             let detail = format!("job {} could be spared: the parts have room beside it", lease.task.job);
             return Err(Rejection::new(Code::VictimProtected, detail));

@@ -21,12 +21,12 @@ use crate::state::State;
 /// Nodes that joined after the backup can't be awaited by name. They get this long to report before results are committed.
 const MIN_DURATION_MS: u64 = 10_000;
 /// Array tasks that one command turns into jobs. The leader repeats a page that needs more.
-const TASKS_PER_COMMAND: u32 = 2_048;
+const MAX_TASKS_PER_COMMAND: u32 = 2_048;
 const SUPERSEDED: &str = "given up after the backup that this cluster was restored from";
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, history: &History) -> Result<Reply, Rejection> {
     state.node_of_epoch(history.node, history.epoch)?;
-    let mut budget = TASKS_PER_COMMAND;
+    let mut budget = MAX_TASKS_PER_COMMAND;
     for part in &history.parts {
         while budget > 0 && state.needs_task_for(part) {
             budget -= 1;
@@ -105,7 +105,7 @@ fn count_attempt(state: &mut State, ctx: &mut Ctx<'_>, part: &PastPart) {
         task.phase = Phase::Pending;
         task.raise_fence(part.token, ctx.rev);
     });
-    ctx.tell(Change::JobFenced { task: key, token: part.token });
+    ctx.emit(Change::JobFenced { task: key, token: part.token });
     // The old cluster had ended these holds. Other nodes of the gang may run it still, even if it was released here.
     state.jobs.update(&part.job, |job| {
         job.value.holds = Holds { user: false, launch: false, restore: true, ..job.value.holds }

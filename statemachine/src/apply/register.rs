@@ -32,20 +32,20 @@ use crate::record::*;
 use crate::state::State;
 
 /// NUMA domains of one machine.
-pub const NUMA_DOMAINS: usize = 64;
+pub const MAX_NUMA_DOMAINS: usize = 64;
 /// The longest name of a machine.
-pub const NODE_NAME_BYTES: usize = 128;
-const NICS: usize = 64;
+pub const MAX_NODE_NAME_BYTES: usize = 128;
+const MAX_NICS: usize = 64;
 /// Attempts in each list of a registration.
-const LISTED: usize = 4_096;
-const ADDRESS_BYTES: usize = 256;
-const LABELS: usize = 32;
-const LABEL_BYTES: usize = 128;
+const MAX_LISTED_ATTEMPTS: usize = 4_096;
+const MAX_ADDRESS_BYTES: usize = 256;
+const MAX_LABELS: usize = 32;
+const MAX_LABEL_BYTES: usize = 128;
 /// Types of devices on one machine.
-const DEVICES: usize = 16;
+const MAX_DEVICE_TYPES: usize = 16;
 /// What a machine may tell of its limits: so many resources, in words of so many bytes.
-const ENFORCED: usize = 8;
-const ENFORCED_BYTES: usize = 32;
+const MAX_ENFORCED_RESOURCES: usize = 8;
+const MAX_ENFORCED_BYTES: usize = 32;
 /// Reasons of GPUs that are gone without a fault.
 const VANISHED: &str = "its UUID vanished";
 const MOVED: &str = "registered by node ";
@@ -59,7 +59,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNod
     check_identity(state, register, known)?;
     check_gpus_elsewhere(state, register, known)?;
     check_epoch(state, register)?;
-    let slots = Slots::of(state, register, known)?;
+    let slots = Slots::assign(state, register, known)?;
     let class = slots.class(&register.class);
     check_limits(state, register, known, &class)?;
 
@@ -73,7 +73,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNod
         forget_class(state, before);
     }
     if let Some(former) = former {
-        renamed::take_along(state, id, &former);
+        renamed::carry_over(state, id, &former);
     }
     reconcile(state, ctx, register, id, booted);
     state.note_node_return(id);
@@ -88,19 +88,19 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, register: &RegisterNod
 fn check_fields(register: &RegisterNode) -> Result<(), Rejection> {
     let wrong = |detail: String| Err(Rejection::new(Code::InvalidSpec, detail));
     let name = &register.name;
-    if name.is_empty() || name.len() > NODE_NAME_BYTES || name.contains('/') || name.chars().any(char::is_control) {
+    if name.is_empty() || name.len() > MAX_NODE_NAME_BYTES || name.contains('/') || name.chars().any(char::is_control) {
         let len = name.len();
         return wrong(format!(
-            "name has {len} bytes, must have 1 to {NODE_NAME_BYTES}, without '/' and control characters"
+            "name has {len} bytes, must have 1 to {MAX_NODE_NAME_BYTES}, without '/' and control characters"
         ));
     }
     let texts = [("address", &register.address), ("host", &register.host), ("version", &register.version)];
-    if let Some((field, text)) = texts.into_iter().find(|(_, text)| text.len() > ADDRESS_BYTES) {
-        return wrong(format!("{field} has {} bytes, the limit is {ADDRESS_BYTES}", text.len()));
+    if let Some((field, text)) = texts.into_iter().find(|(_, text)| text.len() > MAX_ADDRESS_BYTES) {
+        return wrong(format!("{field} has {} bytes, the limit is {MAX_ADDRESS_BYTES}", text.len()));
     }
     let domains = register.cores_by_numa.len();
-    if domains == 0 || domains > NUMA_DOMAINS || cores_of(&register.cores_by_numa) == 0 {
-        return wrong(format!("cores_by_numa names {domains} domains, must be 1 to {NUMA_DOMAINS} with a core"));
+    if domains == 0 || domains > MAX_NUMA_DOMAINS || cores_of(&register.cores_by_numa) == 0 {
+        return wrong(format!("cores_by_numa names {domains} domains, must be 1 to {MAX_NUMA_DOMAINS} with a core"));
     }
     if register.gpus.len() > MAX_GPUS {
         return wrong(format!("gpus has {} entries, the limit is {MAX_GPUS}", register.gpus.len()));
@@ -117,15 +117,15 @@ fn check_fields(register: &RegisterNode) -> Result<(), Rejection> {
             return wrong(format!("gpus[{place}].numa is {}, the node has {domains} domains", gpu.numa));
         }
     }
-    if !are_labels(&register.labels) {
-        return wrong(format!("labels: at most {LABELS}, of at most {LABEL_BYTES} bytes"));
+    if !are_valid_labels(&register.labels) {
+        return wrong(format!("labels: at most {MAX_LABELS}, of at most {MAX_LABEL_BYTES} bytes"));
     }
-    let is_long = |(what, means): (&String, &String)| what.len().max(means.len()) > ENFORCED_BYTES;
-    if register.enforced.len() > ENFORCED || register.enforced.iter().any(is_long) {
-        return wrong(format!("enforced: at most {ENFORCED}, of at most {ENFORCED_BYTES} bytes"));
+    let is_long = |(what, means): (&String, &String)| what.len().max(means.len()) > MAX_ENFORCED_BYTES;
+    if register.enforced.len() > MAX_ENFORCED_RESOURCES || register.enforced.iter().any(is_long) {
+        return wrong(format!("enforced: at most {MAX_ENFORCED_RESOURCES}, of at most {MAX_ENFORCED_BYTES} bytes"));
     }
-    if register.devices.iter().count() > DEVICES || !register.devices.iter().all(|(of, _)| is_slug(of)) {
-        return wrong(format!("devices: at most {DEVICES} types, each named with 1 to 64 of a-z 0-9 . _ -"));
+    if register.devices.iter().count() > MAX_DEVICE_TYPES || !register.devices.iter().all(|(of, _)| is_slug(of)) {
+        return wrong(format!("devices: at most {MAX_DEVICE_TYPES} types, each named with 1 to 64 of a-z 0-9 . _ -"));
     }
     if !register.linked.are_groups_of(&register.devices) {
         return wrong(
@@ -139,9 +139,9 @@ fn check_fields(register: &RegisterNode) -> Result<(), Rejection> {
 }
 
 /// Whether a machine may have these labels.
-pub fn are_labels(labels: &BTreeMap<String, String>) -> bool {
-    let is_short = |(key, value): (&String, &String)| key.len().max(value.len()) <= LABEL_BYTES;
-    labels.len() <= LABELS && labels.iter().all(is_short)
+pub fn are_valid_labels(labels: &BTreeMap<String, String>) -> bool {
+    let is_short = |(key, value): (&String, &String)| key.len().max(value.len()) <= MAX_LABEL_BYTES;
+    labels.len() <= MAX_LABELS && labels.iter().all(is_short)
 }
 
 fn check_class(class: &Class, gpus: usize) -> Result<(), Rejection> {
@@ -158,8 +158,8 @@ fn check_class(class: &Class, gpus: usize) -> Result<(), Rejection> {
             return wrong(format!("class.{field} has {len} entries, must have {must}"));
         }
     }
-    if class.nics.len() > NICS {
-        return wrong(format!("class.nics has {} entries, the limit is {NICS}", class.nics.len()));
+    if class.nics.len() > MAX_NICS {
+        return wrong(format!("class.nics has {} entries, the limit is {MAX_NICS}", class.nics.len()));
     }
     match class.nics.iter().find(|nic| nic.class_to_gpu.len() != gpus || nic.name.len() > 64) {
         Some(nic) => {
@@ -173,9 +173,9 @@ fn check_class(class: &Class, gpus: usize) -> Result<(), Rejection> {
 fn check_lists(register: &RegisterNode) -> Result<(), Rejection> {
     let lists =
         [("running", register.running.len()), ("finished", register.finished.len()), ("dead", register.dead.len())];
-    match lists.into_iter().find(|(_, len)| *len > LISTED) {
+    match lists.into_iter().find(|(_, len)| *len > MAX_LISTED_ATTEMPTS) {
         Some((field, len)) => {
-            Err(Rejection::new(Code::Limit, format!("{field} has {len} entries, the limit is {LISTED}")))
+            Err(Rejection::new(Code::Limit, format!("{field} has {len} entries, the limit is {MAX_LISTED_ATTEMPTS}")))
         }
         None => Ok(()),
     }
@@ -281,7 +281,7 @@ enum SlotGpu {
 }
 
 impl Slots {
-    fn of(state: &State, register: &RegisterNode, known: Option<NodeId>) -> Result<Self, Rejection> {
+    fn assign(state: &State, register: &RegisterNode, known: Option<NodeId>) -> Result<Self, Rejection> {
         let node = known.and_then(|id| state.nodes.get(&id)).map(|node| &node.value);
         let old: &[Gpu] = node.map_or(&[], |node| &node.gpus);
         let alloc = known.and_then(|id| state.allocs.get(&id));

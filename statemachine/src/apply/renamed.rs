@@ -18,7 +18,7 @@ pub(crate) fn former(state: &State, register: &RegisterNode, known: Option<NodeI
     own.max_by_key(|node| node.registered_clock_ms).filter(|node| node.name != register.name).cloned()
 }
 
-pub(super) fn take_along(state: &mut State, id: NodeId, former: &Node) {
+pub(super) fn carry_over(state: &mut State, id: NodeId, former: &Node) {
     let admin = restore::heard(former.admin.clone());
     // The agent tells anew what it finds wrong itself.
     if matches!(&admin, NodeAdmin::Out { reason, .. } if !is_unfit(reason)) && !admin.is_shut_out() {

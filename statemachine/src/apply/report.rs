@@ -17,13 +17,13 @@ use crate::retry::jitter;
 use crate::state::State;
 
 /// Items of one command; bounds its work and its events.
-const ITEMS: usize = 4_096;
+const MAX_ITEMS: usize = 4_096;
 /// How long a machine gets no work after launches failed on it.
-const TRY_AGAIN_MS: u64 = 600_000;
+const LAUNCH_FAILURE_COOLDOWN_MS: u64 = 600_000;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, report: &Report) -> Result<Reply, Rejection> {
-    if report.items.len() > ITEMS {
-        let detail = format!("items has {} entries, the limit is {ITEMS}", report.items.len());
+    if report.items.len() > MAX_ITEMS {
+        let detail = format!("items has {} entries, the limit is {MAX_ITEMS}", report.items.len());
         return Err(Rejection::new(Code::Limit, detail));
     }
     if let Err(rejection) = state.node_of_epoch(report.node, report.epoch) {
@@ -287,7 +287,7 @@ impl State {
         } else {
             let reason =
                 format!("jobs {jobs} could not be started here, the last one: {why}; it is tried again by itself");
-            let back_ms = self.meta.clock_ms.saturating_add(TRY_AGAIN_MS);
+            let back_ms = self.meta.clock_ms.saturating_add(LAUNCH_FAILURE_COOLDOWN_MS);
             NodeAdmin::Out { reason: clip(&reason), evict_ms: None, back_ms }
         };
         self.set_admin(node, admin);
@@ -317,7 +317,7 @@ impl Part {
     }
 }
 
-impl Fetch {
+impl ImagePull {
     /// The machine has told more of its part, so it fetches nothing any more.
     fn end(&mut self, node: NodeId, now_ms: u64) {
         if self.nodes.remove(&node) {

@@ -12,19 +12,19 @@ use planted::{Bug, planted};
 use crate::command::{Cmd, Code, Command, Rejection};
 use crate::id::RequestId;
 use crate::record::{Leap, Request, StoredReply};
-use crate::settings::FORMER_LEASE_MS;
+use crate::settings::LEVEL_1_LEASE_TTL_MS;
 use crate::state::State;
 use crate::storage::codec::digest;
 
-const BUCKET_MS: u64 = 300_000;
+const BUCKET_INTERVAL_MS: u64 = 300_000;
 /// Old ids dropped for each new one while the table is over its limit: more than one, so that it shrinks.
 const EARLY_DROPS: u32 = 4;
 /// A clock has jumped only if it is further than this from where cluster time says it should be.
-const DRIFT_MS: i64 = 15 * 60_000;
+const MAX_CLOCK_DRIFT_MS: i64 = 15 * 60_000;
 /// Spans that are kept apart; beyond this number the two nearest are joined.
-const LEAPS: usize = 32;
+const MAX_LEAPS: usize = 32;
 /// Cluster time after which a span that is still in the future is dropped.
-const LEAP_KEEP_MS: u64 = 7 * 24 * 3_600_000;
+const LEAP_RETENTION_MS: u64 = 7 * 24 * 3_600_000;
 
 pub(super) enum Admitted {
     /// New, with the digest of its body; `None` for a command without a request id.
@@ -104,7 +104,7 @@ fn former_digest(state: &State, body: &Command) -> Option<u128> {
     let Command::SubmitJob(submit) = body else { return None };
     (state.meta.level >= 2 && submit.spec.lease_ttl_ms == 0).then(|| {
         let mut submit = submit.clone();
-        submit.spec.lease_ttl_ms = FORMER_LEASE_MS;
+        submit.spec.lease_ttl_ms = LEVEL_1_LEASE_TTL_MS;
         digest(&Command::SubmitJob(submit))
     })
 }
@@ -112,7 +112,7 @@ fn former_digest(state: &State, body: &Command) -> Option<u128> {
 pub(super) fn remember(state: &mut State, id: RequestId, body: u128, reply: StoredReply) {
     let ahead = id.unix_ms().map_or(0, |own_ms| own_ms.saturating_sub(state.meta.wall_ms).max(0));
     let at_ms = state.meta.clock_ms.saturating_add(u64::try_from(ahead).unwrap_or(0));
-    let bucket = u32::try_from(at_ms / BUCKET_MS).unwrap_or(u32::MAX);
+    let bucket = u32::try_from(at_ms / BUCKET_INTERVAL_MS).unwrap_or(u32::MAX);
     let ahead = id.unix_ms().is_some_and(|own_ms| is_ahead(state, own_ms));
     state.requests.insert(id, Request { body, reply, bucket, ahead });
     state.index.requests.insert((bucket, id));
@@ -148,7 +148,7 @@ fn forget_oldest(state: &mut State, keep_ms: u64) -> bool {
         _ => None,
     });
     if job.is_some_and(|job| state.jobs.get(&job).is_some_and(|job| job.value.ended.is_none())) {
-        let now = u32::try_from(state.meta.clock_ms / BUCKET_MS).unwrap_or(u32::MAX);
+        let now = u32::try_from(state.meta.clock_ms / BUCKET_INTERVAL_MS).unwrap_or(u32::MAX);
         state.requests.update(&id, |request| request.bucket = now);
         state.index.requests.insert((now, id));
     } else {
@@ -173,23 +173,23 @@ fn is_ahead(state: &mut State, own_ms: i64) -> bool {
     let clock_ms = i64::try_from(state.meta.clock_ms).unwrap_or(i64::MAX);
     let (leader, client) = (state.meta.wall_ms.saturating_sub(clock_ms), own_ms.saturating_sub(clock_ms));
     let known = &mut state.meta.wall_ahead_ms;
-    if *known == 0 || leader.saturating_add(DRIFT_MS) < *known {
+    if *known == 0 || leader.saturating_add(MAX_CLOCK_DRIFT_MS) < *known {
         *known = leader;
     }
-    client > known.saturating_add(DRIFT_MS)
+    client > known.saturating_add(MAX_CLOCK_DRIFT_MS)
 }
 
 fn forgotten(state: &mut State, own_ms: i64, ahead: bool) {
     let (now_ms, wall_ms) = (state.meta.clock_ms, state.meta.wall_ms);
-    let is_to_come = |at_ms: i64| at_ms > wall_ms.saturating_add(DRIFT_MS);
+    let is_to_come = |at_ms: i64| at_ms > wall_ms.saturating_add(MAX_CLOCK_DRIFT_MS);
     if !ahead && (state.meta.level < 2 || !is_to_come(own_ms)) {
         state.meta.request_horizon_wall_ms = state.meta.request_horizon_wall_ms.max(own_ms);
         return;
     }
     let leaps = &mut state.meta.leaps;
-    leaps.retain(|leap| !is_to_come(leap.from_wall_ms) || now_ms.saturating_sub(leap.at_ms) <= LEAP_KEEP_MS);
+    leaps.retain(|leap| !is_to_come(leap.from_wall_ms) || now_ms.saturating_sub(leap.at_ms) <= LEAP_RETENTION_MS);
     let near = |leap: &&mut Leap| {
-        own_ms >= leap.from_wall_ms.saturating_sub(DRIFT_MS) && own_ms <= leap.to_wall_ms.saturating_add(DRIFT_MS)
+        own_ms >= leap.from_wall_ms.saturating_sub(MAX_CLOCK_DRIFT_MS) && own_ms <= leap.to_wall_ms.saturating_add(MAX_CLOCK_DRIFT_MS)
     };
     match leaps.iter_mut().find(near) {
         Some(leap) => {
@@ -199,7 +199,7 @@ fn forgotten(state: &mut State, own_ms: i64, ahead: bool) {
         }
         None => leaps.push(Leap { from_wall_ms: own_ms, to_wall_ms: own_ms, at_ms: now_ms }),
     }
-    if leaps.len() > LEAPS {
+    if leaps.len() > MAX_LEAPS {
         join_nearest(leaps);
     }
 }
@@ -215,7 +215,7 @@ fn join_nearest(leaps: &mut Vec<Leap>) {
 }
 
 fn end_ms(bucket: u32) -> u64 {
-    (u64::from(bucket) + 1) * BUCKET_MS
+    (u64::from(bucket) + 1) * BUCKET_INTERVAL_MS
 }
 
 /// Cluster time since the bucket's end; 0 if it has not ended.

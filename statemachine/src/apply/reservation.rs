@@ -16,29 +16,29 @@ use crate::spec::JobSpec;
 use crate::state::State;
 
 /// Reservations that have not ended.
-const RESERVATIONS: usize = 1_000;
+const MAX_RESERVATIONS: usize = 1_000;
 /// Machines that a reservation may name, or the cluster's limit on nodes if that is higher.
-const NAMES: usize = 20_000;
-const ALLOWED: usize = 1_024;
+const MAX_NAMED_NODES: usize = 20_000;
+const MAX_ALLOWED_NAMES: usize = 1_024;
 const YEAR_MS: u64 = 366 * 24 * 3_600_000;
-const LONGEST_MS: u64 = YEAR_MS;
-const LEAST_MS: u64 = 1_000;
-const USER_BYTES: u32 = 256;
+const MAX_DURATION_MS: u64 = YEAR_MS;
+const MIN_DURATION_MS: u64 = 1_000;
+const MAX_USER_BYTES: u32 = 256;
 
 pub(super) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReservation) -> Result<Reply, Rejection> {
     check_fields(state, create)?;
     if state.index.reservation_by_name.contains_key(&create.name) {
         return Err(Rejection::new(Code::Conflict, format!("reservation {:?} exists already", create.name)));
     }
-    if state.reservations.len() >= RESERVATIONS {
-        return Err(Rejection::new(Code::Limit, format!("there are {RESERVATIONS} reservations, the limit")));
+    if state.reservations.len() >= MAX_RESERVATIONS {
+        return Err(Rejection::new(Code::Limit, format!("there are {MAX_RESERVATIONS} reservations, the limit")));
     }
     let tenants: Vec<TenantId> =
         create.tenants.iter().map(|name| tenant::find(state, name)).collect::<Result<_, _>>()?;
     let start_wall_ms = if create.start_wall_ms == 0 { state.meta.wall_ms } else { create.start_wall_ms };
     let mut window = Reservation {
         name: create.name.clone(),
-        whom: Whom::Maintenance,
+        whom: ReservationPurpose::Maintenance,
         nodes: BTreeSet::new(),
         start_wall_ms,
         end_wall_ms: start_wall_ms.saturating_add_unsigned(create.duration_ms),
@@ -51,7 +51,7 @@ pub(super) fn create(state: &mut State, ctx: &mut Ctx<'_>, create: &CreateReserv
 
     if !create.maintenance {
         let users = create.users.iter().map(|name| state.intern_user(name)).collect();
-        window.whom = Whom::Jobs { tenants, users };
+        window.whom = ReservationPurpose::Jobs { tenants, users };
     }
     let id = ReservationId(state.meta.next_reservation);
     state.meta.next_reservation = id.0.saturating_add(1);
@@ -79,7 +79,7 @@ pub(super) fn begin(state: &mut State, ctx: &mut Ctx<'_>, id: ReservationId) {
     state.index.calendar.insert(begun.rule(id));
     state.reservations.insert(id, begun);
     if window.requeue {
-        send_away(state, ctx, &window);
+        preempt_others(state, ctx, &window);
     }
     drop_claims(state, id);
     state.meta.policy = state.meta.policy.saturating_add(1);
@@ -101,9 +101,9 @@ pub(super) fn check_submission(state: &State, user: &str, tenant: TenantId, spec
     let (_, window) = state.reservation(name).ok_or_else(|| unknown(name))?;
     let denied = |who: String| Err(Rejection::new(Code::ReservationDenied, format!("reservation {name:?} is {who}")));
     match &window.whom {
-        Whom::Maintenance => return denied("a maintenance: no job may use it".into()),
-        Whom::Jobs { tenants, users } if tenants.is_empty() && users.is_empty() => {}
-        Whom::Jobs { tenants, users } => {
+        ReservationPurpose::Maintenance => return denied("a maintenance: no job may use it".into()),
+        ReservationPurpose::Jobs { tenants, users } if tenants.is_empty() && users.is_empty() => {}
+        ReservationPurpose::Jobs { tenants, users } => {
             let of_tenant = state.tenant_chain(tenant).any(|(id, _)| tenants.contains(&id));
             let of_user = users.iter().any(|id| state.names.get(&NameKey::User(*id)).is_some_and(|name| name == user));
             if !of_tenant && !of_user {
@@ -130,8 +130,8 @@ fn check_fields(state: &State, create: &CreateReservation) -> Result<(), Rejecti
     if !names::is_slug(&create.name) {
         wrong.push(format!("name is {:?}, must be 1 to 64 of a-z 0-9 . _ -", clip(&create.name)));
     }
-    if !(LEAST_MS..=LONGEST_MS).contains(&create.duration_ms) {
-        wrong.push(format!("duration_ms is {}, must be {LEAST_MS} to {LONGEST_MS}", create.duration_ms));
+    if !(MIN_DURATION_MS..=MAX_DURATION_MS).contains(&create.duration_ms) {
+        wrong.push(format!("duration_ms is {}, must be {MIN_DURATION_MS} to {MAX_DURATION_MS}", create.duration_ms));
     }
     let now_ms = state.meta.wall_ms;
     let latest_ms = now_ms.saturating_add_unsigned(YEAR_MS);
@@ -142,22 +142,22 @@ fn check_fields(state: &State, create: &CreateReservation) -> Result<(), Rejecti
         wrong.push(format!("start_wall_ms is {}: the window would be over, now is {now_ms}", create.start_wall_ms));
     }
     let whom = create.tenants.len().saturating_add(create.users.len());
-    if whom > ALLOWED {
-        wrong.push(format!("tenants and users name {whom}, the limit is {ALLOWED}"));
+    if whom > MAX_ALLOWED_NAMES {
+        wrong.push(format!("tenants and users name {whom}, the limit is {MAX_ALLOWED_NAMES}"));
     }
     if create.maintenance && whom > 0 {
         wrong.push("a maintenance lets no jobs in: tenants and users must be empty".into());
     }
-    let fits = |user: &&String| user.is_empty() || user.len() > USER_BYTES as usize;
+    let fits = |user: &&String| user.is_empty() || user.len() > MAX_USER_BYTES as usize;
     if let Some(user) = create.users.iter().find(fits) {
-        wrong.push(format!("a user's name has {} bytes, must have 1 to {USER_BYTES}", user.len()));
+        wrong.push(format!("a user's name has {} bytes, must have 1 to {MAX_USER_BYTES}", user.len()));
     }
     let machines = &create.machines;
     let matches = !machines.gpu_type.is_empty() || !machines.labels.is_empty() || machines.count > 0;
     if !machines.names.is_empty() && matches {
         wrong.push("machines are named: gpu_type, labels and count must be empty".into());
     }
-    let most = NAMES.max(state.meta.settings.nodes as usize);
+    let most = MAX_NAMED_NODES.max(state.meta.settings.nodes as usize);
     if machines.names.len() > most {
         wrong.push(format!("machines names {}, the limit is {most}", machines.names.len()));
     }
@@ -225,7 +225,7 @@ fn check_apart(state: &State, window: &Reservation) -> Result<(), Rejection> {
 }
 
 /// Ends each running attempt there as PREEMPTED, except those of the reservation's own jobs.
-fn send_away(state: &mut State, ctx: &mut Ctx<'_>, window: &Reservation) {
+fn preempt_others(state: &mut State, ctx: &mut Ctx<'_>, window: &Reservation) {
     let allocs = window.nodes.iter().filter_map(|node| state.allocs.get(node));
     let tokens: BTreeSet<Token> = allocs.flat_map(|alloc| alloc.leases.iter().copied()).collect();
     for token in tokens {

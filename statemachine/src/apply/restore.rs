@@ -25,17 +25,17 @@ use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, DONE};
 use crate::id::*;
 use crate::record::*;
-use crate::settings::UNLIMITED_LEASE_MS;
+use crate::settings::UNLIMITED_LEASE_TTL_MS;
 use crate::state::State;
 
 /// How far the counters jump: more than a cluster submits or changes between a backup and its restore. At the highest
 /// measured rate a cluster submits so many jobs in two days: with a shorter jump an id could come twice.
-const JOBS: u64 = 1 << 32;
+const JOB_ID_JUMP: u64 = 1 << 32;
 /// Distance in jobs, and in tokens, between the first ids of two restores in the same minute.
 const JOBS_APART: u64 = 1 << 16;
 const TOKENS_APART: u64 = 1 << 24;
-const SESSIONS: u64 = 1 << 32;
-const REVISIONS: u64 = 1 << 32;
+const SESSION_ID_JUMP: u64 = 1 << 32;
+const REVISION_JUMP: u64 = 1 << 32;
 /// Job ids stay below this; the higher bits are reserved.
 const JOB_END: u64 = 1 << 48;
 /// The leader measures silence in the same way: a process is dead after its lease, the clocks' drift and the kill.
@@ -46,8 +46,8 @@ const UNHEARD: &str = "its agent has not registered since the restore from a bac
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, within_ms: u16) -> Result<Reply, Rejection> {
     check_generation(state, generation)?;
-    let place = if within_ms == 0 { 0 } else { ctx.salt % (JOBS / JOBS_APART) };
-    let next_job = state.meta.next_job.saturating_add(JOBS + place * JOBS_APART);
+    let place = if within_ms == 0 { 0 } else { ctx.salt % (JOB_ID_JUMP / JOBS_APART) };
+    let next_job = state.meta.next_job.saturating_add(JOB_ID_JUMP + place * JOBS_APART);
     if next_job >= JOB_END {
         return Err(Rejection::new(Code::Limit, format!("job ids would go on from {next_job}, they end at {JOB_END}")));
     }
@@ -84,12 +84,12 @@ fn check_generation(state: &State, generation: u32) -> Result<(), Rejection> {
 
 fn begin_generation(state: &mut State, ctx: &mut Ctx<'_>, generation: u32, next_job: u64) {
     let meta = &mut state.meta;
-    ctx.rev = Revision(meta.rev.0.saturating_add(REVISIONS));
+    ctx.rev = Revision(meta.rev.0.saturating_add(REVISION_JUMP));
     meta.rev = ctx.rev;
     meta.generation = generation;
     meta.token = Token::first_of(generation);
     meta.next_job = next_job;
-    meta.next_session = meta.next_session.saturating_add(SESSIONS);
+    meta.next_session = meta.next_session.saturating_add(SESSION_ID_JUMP);
     meta.restored_ms = Some(meta.clock_ms);
 }
 
@@ -183,7 +183,7 @@ impl State {
     /// Cluster time in ms until the job's hold `restore` ends; `None` without such a hold, or if only a release ends it.
     pub fn restore_hold_ms(&self, job: &Job) -> Option<u64> {
         let end_ms = self.meta.restored_ms.unwrap_or(0).saturating_add(span_ms(job));
-        (job.holds.restore && job.spec.lease_ttl_ms != UNLIMITED_LEASE_MS)
+        (job.holds.restore && job.spec.lease_ttl_ms != UNLIMITED_LEASE_TTL_MS)
             .then(|| end_ms.saturating_sub(self.meta.clock_ms))
     }
 

@@ -10,11 +10,11 @@ use crate::id::SessionId;
 use crate::record::{Session, StoredReply};
 use crate::state::State;
 
-const TTL_MIN_MS: u64 = 1_000;
+const MIN_TTL_MS: u64 = 1_000;
 
 pub(super) fn open(state: &mut State, owner: &str, ttl_ms: u64) -> Result<Reply, Rejection> {
     let settings = &state.meta.settings;
-    let (least, most) = (TTL_MIN_MS, settings.lease_ttl_max_ms);
+    let (least, most) = (MIN_TTL_MS, settings.lease_ttl_max_ms);
     if !(least..=most).contains(&ttl_ms) {
         return Err(Rejection::new(Code::InvalidSpec, format!("ttl_ms is {ttl_ms}, must be {least} to {most}")));
     }

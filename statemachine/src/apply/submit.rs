@@ -16,33 +16,33 @@ use crate::id::*;
 use crate::lacks::require_account;
 use crate::record::*;
 use crate::settings::Settings;
-use crate::spec::{After, MAX_LIMIT_MS, NICE_MOST, Retry, Shape};
+use crate::spec::{After, MAX_LIMIT_MS, MAX_NICE, Retry, Shape};
 use crate::state::State;
-use crate::transition::By;
+use crate::transition::Trigger;
 
 /// GPU types that a job may name, in order of preference.
-pub const GPU_TYPES: usize = 4;
+pub const MAX_GPU_TYPES: usize = 4;
 /// Arguments, and environment variables, of one body; bounds the cost of empty strings.
-const BODY_STRINGS: usize = 4_096;
+const MAX_BODY_STRINGS: usize = 4_096;
 /// Mounts of a job's container.
-const MOUNTS: usize = 64;
+const MAX_MOUNTS: usize = 64;
 /// Ids from 2^48 on are reserved for jobs of other clusters.
 const MAX_JOB: u64 = 1 << 48;
 /// Processes of a job on one machine.
-pub const RANKS_PER_NODE: u16 = 1_024;
+pub const MAX_RANKS_PER_NODE: u16 = 1_024;
 /// Retries of a job after failures of its own.
-pub const RETRIES: u16 = 1_000;
+pub const MAX_RETRIES: u16 = 1_000;
 /// Longest backoff of a retry: a week.
 const MAX_BACKOFF_MS: u64 = 7 * 24 * 3_600_000;
 /// The classic signals. A process can't catch SIGKILL and SIGSTOP.
 pub const MAX_SIGNAL: u8 = 31;
 const UNCATCHABLE: [u8; 2] = [9, 19];
 /// A gang's placement must fit in one command: the log's limit for it, and the bytes of a part without GPUs.
-const PLACEMENT_BYTES: u32 = 300_000;
+const MAX_PLACEMENT_BYTES: u32 = 300_000;
 const PART_BYTES: u32 = 32;
 /// The most bytes of one type of device in a part.
-const DEVICE_BYTES: u32 = 90;
-const MULTIPLIER: std::ops::RangeInclusive<u32> = 1_000..=100_000;
+const MAX_DEVICE_BYTES: u32 = 90;
+const MULTIPLIER_RANGE: std::ops::RangeInclusive<u32> = 1_000..=100_000;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>) -> Result<Reply, Rejection> {
     let tenant = tenant::find(state, &submit.tenant)?;
@@ -52,13 +52,13 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
     check_shape(&submit.spec.shape, &state.meta.settings)?;
     check_machines(state, &submit.spec.shape)?;
     abroad::check(state, &submit)?;
-    state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), names::FOR_MACHINES)?;
+    state.gpu_types_left(submit.gpu_types.iter().map(String::as_str), names::GPU_TYPES_RESERVED_FOR_NODES)?;
     check_room(state, &submit)?;
     check_pending(state, ctx.actor, tenant)?;
     let mut spec = complete_spec(state, submit.spec, &submit.priority_class, tenant)?;
     reservation::check_submission(state, ctx.actor, tenant, &spec)?;
     calendar::check_deadline(state, &spec)?;
-    let parents = dependents::judge(state, &spec)?;
+    let parents = dependents::check_parents(state, &spec)?;
 
     let id = JobId(state.meta.next_job);
     // An array's tasks get the ids after its own.
@@ -70,7 +70,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
         require_account(&mut spec.shape, ctx.actor);
     }
     state.keep_to_directory(&mut spec.shape, &submit.body);
-    let paced = (parents.paced != 0).then_some(Paced { parents: parents.paced, freed: 0, due: true });
+    let paced = (parents.paced != 0).then_some(DependencyProgress { parents: parents.paced, freed: 0, due: true });
     let progress = Progress { paced, ..Progress::default() };
     let own = &state.meta.federation;
     let is_elsewhere = spec.abroad().is_some_and(|abroad| !abroad.allows(&own.name, &own.region));
@@ -94,13 +94,13 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
             elsewhere: is_elsewhere,
             ..Holds::default()
         },
-        rare: (tasks > 0).then(|| Box::new(Rare { role: Some(ArrayRole::Whole(progress)), ..Rare::default() })),
+        rare: (tasks > 0).then(|| Box::new(JobExtras { role: Some(ArrayRole::Whole(progress)), ..JobExtras::default() })),
         ended: None,
         unmet: parents.unmet,
     };
     job.delay(parents.delayed_wall_ms);
     state.count_submitted(tenant);
-    ctx.tell(Change::JobSubmitted { job: id });
+    ctx.emit(Change::JobSubmitted { job: id });
     let body = submit.body;
     let bytes = u64::try_from(body.size()).unwrap_or(u64::MAX);
     state.change_job(ctx, id, |state, ctx| {
@@ -112,7 +112,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, submit: Box<SubmitJob>
             tenant.body_bytes = tenant.body_bytes.saturating_add(bytes);
         });
         if let Some(parent) = parents.failed {
-            state.end_unstarted(ctx, TaskKey::only(id), By::Skip, Some(EndCause::Parent(parent)));
+            state.end_unstarted(ctx, TaskKey::only(id), Trigger::Skip, Some(EndCause::Parent(parent)));
         }
     });
     Ok(Reply::Stored(StoredReply::Job(id)))
@@ -160,7 +160,7 @@ fn check_pending(state: &State, user: &str, tenant: TenantId) -> Result<(), Reje
 
 /// Without this limit one user's loop could fill the table of jobs for all.
 fn check_pending_of(state: &State, user: &str, id: TenantId, tenant: &Tenant) -> Result<(), Rejection> {
-    let limit = state.most_pending_of_user(tenant);
+    let limit = state.max_pending_per_user(tenant);
     if limit == 0 || tenant.live_jobs < limit {
         return Ok(());
     }
@@ -176,7 +176,7 @@ fn check_pending_of(state: &State, user: &str, id: TenantId, tenant: &Tenant) ->
 
 /// Fills in the tenant's time limit, the site's lease and the priority class where the submission names none.
 fn complete_spec(state: &State, mut spec: JobSpec, class: &str, tenant: TenantId) -> Result<JobSpec, Rejection> {
-    license::tell_apart(state, &mut spec)?;
+    license::split_licenses_from_devices(state, &mut spec)?;
     spec.limit_ms = time_limit(state, spec.limit_ms, tenant)?;
     spec.lease_ttl_ms = lease_ttl_ms(state, &spec);
     set_priority(state, class, tenant, &mut spec)?;
@@ -251,7 +251,7 @@ fn check_room(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
 
 /// Refuses all wrong fields at once.
 fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
-    let mut wrong = Wrong::default();
+    let mut wrong = FieldErrors::default();
     let (settings, spec) = (&state.meta.settings, &submit.spec);
     let lease_ttl_ms = lease_ttl_ms(state, spec);
     wrong.text("name", &spec.name, settings.name_bytes);
@@ -264,7 +264,7 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     if spec.licenses().is_some() {
         wrong.push("licenses is filled by the state machine, must be empty: devices names both".into());
     }
-    if let Some(machines) = spec.shape.machines.as_ref().and_then(|selector| selector.wrong(spec.shape.nodes)) {
+    if let Some(machines) = spec.shape.machines.as_ref().and_then(|selector| selector.validation_error(spec.shape.nodes)) {
         wrong.push(machines);
     }
     let (least, most) = (settings.lease_ttl_min_ms, settings.lease_ttl_max_ms);
@@ -279,58 +279,58 @@ fn check_fields(state: &State, submit: &SubmitJob) -> Result<(), Rejection> {
     if signal > MAX_SIGNAL || UNCATCHABLE.contains(&signal) {
         wrong.push(format!("checkpoint_signal is {signal}, must be 1 to {MAX_SIGNAL} and none of {UNCATCHABLE:?}"));
     }
-    wrong.0.extend(wrong_limit(spec.limit_ms));
+    wrong.0.extend(time_limit_error(spec.limit_ms));
     check_retry(&mut wrong, &spec.retry);
     check_labels(&mut wrong, &spec.labels, settings);
     check_parents(&mut wrong, spec.after());
     check_sizes(&mut wrong, spec);
-    if let Some(array) = spec.array().and_then(Array::wrong) {
+    if let Some(array) = spec.array().and_then(Array::validation_error) {
         wrong.push(array);
     }
     check_body(&mut wrong, &submit.body, settings);
-    wrong.0.extend(submit.body.attached.as_ref().and_then(|attached| attached.wrong(spec.array())));
+    wrong.0.extend(submit.body.attached.as_ref().and_then(|attached| attached.validation_error(spec.array())));
     wrong.done()
 }
 
 /// The checks of a submission that are about the shape, for one that changes later.
 pub(super) fn check_needs(state: &State, spec: &JobSpec, gpu_types: &[String]) -> Result<(), Rejection> {
-    let mut wrong = Wrong::default();
+    let mut wrong = FieldErrors::default();
     check_gpu_types(&mut wrong, spec, gpu_types);
     check_slices(&mut wrong, spec, gpu_types);
     check_counts(&mut wrong, &spec.shape);
     check_numbers(&mut wrong, spec);
     check_sizes(&mut wrong, spec);
-    wrong.0.extend(spec.shape.machines.as_ref().and_then(|selector| selector.wrong(spec.shape.nodes)));
+    wrong.0.extend(spec.shape.machines.as_ref().and_then(|selector| selector.validation_error(spec.shape.nodes)));
     wrong.done()?;
     check_shape(&spec.shape, &state.meta.settings)?;
-    state.gpu_types_left(gpu_types.iter().map(String::as_str), names::FOR_MACHINES)
+    state.gpu_types_left(gpu_types.iter().map(String::as_str), names::GPU_TYPES_RESERVED_FOR_NODES)
 }
 
 /// The same for labels and parents.
-pub(super) fn check_terms(state: &State, spec: &JobSpec) -> Result<(), Rejection> {
-    let mut wrong = Wrong::default();
+pub(super) fn check_options(state: &State, spec: &JobSpec) -> Result<(), Rejection> {
+    let mut wrong = FieldErrors::default();
     check_labels(&mut wrong, &spec.labels, &state.meta.settings);
     check_parents(&mut wrong, spec.after());
     wrong.done()
 }
 
-pub(super) fn wrong_limit(limit_ms: u64) -> Option<String> {
+pub(super) fn time_limit_error(limit_ms: u64) -> Option<String> {
     (limit_ms > MAX_LIMIT_MS).then(|| format!("limit_ms is {limit_ms}, the limit is {MAX_LIMIT_MS}; 0 is no limit"))
 }
 
-fn check_gpu_types(wrong: &mut Wrong, spec: &JobSpec, gpu_types: &[String]) {
+fn check_gpu_types(wrong: &mut FieldErrors, spec: &JobSpec, gpu_types: &[String]) {
     if !spec.shape.gpu_types.is_empty() {
         wrong.push("shape.gpu_types is filled by the state machine, must be empty".into());
     }
-    if gpu_types.len() > GPU_TYPES {
-        wrong.push(format!("gpu_types names {} types, the limit is {GPU_TYPES}", gpu_types.len()));
+    if gpu_types.len() > MAX_GPU_TYPES {
+        wrong.push(format!("gpu_types names {} types, the limit is {MAX_GPU_TYPES}", gpu_types.len()));
     }
-    for (place, name) in gpu_types.iter().enumerate().take(GPU_TYPES) {
+    for (place, name) in gpu_types.iter().enumerate().take(MAX_GPU_TYPES) {
         if !names::is_slug(name) {
             wrong.push(format!(
                 "gpu_types[{place}] is {:?}, must be 1 to {} of a-z 0-9 . _ -",
                 crate::lease::clip(name),
-                names::GPU_TYPE_BYTES
+                names::MAX_GPU_TYPE_BYTES
             ));
         }
         if gpu_types[..place].contains(name) {
@@ -340,7 +340,7 @@ fn check_gpu_types(wrong: &mut Wrong, spec: &JobSpec, gpu_types: &[String]) {
 }
 
 /// A process sees only one slice of a GPU, however many it is given.
-fn check_slices(wrong: &mut Wrong, spec: &JobSpec, gpu_types: &[String]) {
+fn check_slices(wrong: &mut FieldErrors, spec: &JobSpec, gpu_types: &[String]) {
     let (shape, doublings) = (&spec.shape, spec.doublings());
     let Some(slice) = gpu_types.iter().find(|name| is_slice_name(name)) else { return };
     if shape.gpus_per_rank > 1 || doublings > 0 {
@@ -351,7 +351,7 @@ fn check_slices(wrong: &mut Wrong, spec: &JobSpec, gpu_types: &[String]) {
     }
 }
 
-fn check_counts(wrong: &mut Wrong, shape: &Shape) {
+fn check_counts(wrong: &mut FieldErrors, shape: &Shape) {
     if shape.is_open() && shape.gpus_per_rank == 0 {
         wrong.push("shape.nodes is 0, must be at least 1 without GPUs".into());
     }
@@ -361,21 +361,21 @@ fn check_counts(wrong: &mut Wrong, shape: &Shape) {
 }
 
 /// At level 1 only the API had these limits, so a log of that level may hold higher numbers.
-fn check_numbers(wrong: &mut Wrong, spec: &JobSpec) {
+fn check_numbers(wrong: &mut FieldErrors, spec: &JobSpec) {
     let (ranks, retries, nice) = (spec.shape.ranks_per_node, spec.retry.max, spec.nice());
-    if ranks > RANKS_PER_NODE {
-        wrong.push(format!("shape.ranks_per_node is {ranks}, the limit is {RANKS_PER_NODE}"));
+    if ranks > MAX_RANKS_PER_NODE {
+        wrong.push(format!("shape.ranks_per_node is {ranks}, the limit is {MAX_RANKS_PER_NODE}"));
     }
-    if retries > RETRIES {
-        wrong.push(format!("retry.max is {retries}, the limit is {RETRIES}"));
+    if retries > MAX_RETRIES {
+        wrong.push(format!("retry.max is {retries}, the limit is {MAX_RETRIES}"));
     }
-    if nice.unsigned_abs() > NICE_MOST.unsigned_abs() {
-        wrong.push(format!("nice is {nice}, must be -{NICE_MOST} to {NICE_MOST}"));
+    if nice.unsigned_abs() > MAX_NICE.unsigned_abs() {
+        wrong.push(format!("nice is {nice}, must be -{MAX_NICE} to {MAX_NICE}"));
     }
 }
 
 /// Only an open shape may have a range of GPU counts, and the highest must fit into a u16.
-fn check_sizes(wrong: &mut Wrong, spec: &JobSpec) {
+fn check_sizes(wrong: &mut FieldErrors, spec: &JobSpec) {
     let doublings = spec.terms.as_ref().map_or(0, |terms| terms.doublings);
     if doublings == 0 {
         return;
@@ -389,15 +389,15 @@ fn check_sizes(wrong: &mut Wrong, spec: &JobSpec) {
     }
 }
 
-fn check_retry(wrong: &mut Wrong, retry: &Retry) {
+fn check_retry(wrong: &mut FieldErrors, retry: &Retry) {
     if retry.max_ms > MAX_BACKOFF_MS {
         wrong.push(format!("retry.max_ms is {}, the limit is {MAX_BACKOFF_MS}", retry.max_ms));
     }
     if retry.initial_ms > retry.max_ms {
         wrong.push(format!("retry.initial_ms is {}, the limit is retry.max_ms = {}", retry.initial_ms, retry.max_ms));
     }
-    if !MULTIPLIER.contains(&retry.mult_milli) {
-        let (least, most) = (MULTIPLIER.start(), MULTIPLIER.end());
+    if !MULTIPLIER_RANGE.contains(&retry.mult_milli) {
+        let (least, most) = (MULTIPLIER_RANGE.start(), MULTIPLIER_RANGE.end());
         wrong.push(format!("retry.mult_milli is {}, must be {least} to {most}", retry.mult_milli));
     }
     if retry.on_exit.len() > 255 {
@@ -408,7 +408,7 @@ fn check_retry(wrong: &mut Wrong, retry: &Retry) {
     }
 }
 
-fn check_labels(wrong: &mut Wrong, labels: &BTreeMap<String, String>, settings: &Settings) {
+fn check_labels(wrong: &mut FieldErrors, labels: &BTreeMap<String, String>, settings: &Settings) {
     if labels.len() > settings.labels as usize {
         wrong.push(format!("labels has {} entries, the limit is {}", labels.len(), settings.labels));
         return;
@@ -422,9 +422,9 @@ fn check_labels(wrong: &mut Wrong, labels: &BTreeMap<String, String>, settings: 
     }
 }
 
-fn check_parents(wrong: &mut Wrong, after: &[After]) {
-    if after.len() > dependents::PARENTS {
-        wrong.push(format!("after names {} jobs, the limit is {}", after.len(), dependents::PARENTS));
+fn check_parents(wrong: &mut FieldErrors, after: &[After]) {
+    if after.len() > dependents::MAX_PARENTS {
+        wrong.push(format!("after names {} jobs, the limit is {}", after.len(), dependents::MAX_PARENTS));
         return;
     }
     if let Some(delay_ms) = after.iter().filter_map(|after| after.kind.delay_ms()).find(|ms| *ms > MAX_LIMIT_MS) {
@@ -436,18 +436,18 @@ fn check_parents(wrong: &mut Wrong, after: &[After]) {
     }
 }
 
-fn check_body(wrong: &mut Wrong, body: &Body, settings: &Settings) {
+fn check_body(wrong: &mut FieldErrors, body: &Body, settings: &Settings) {
     if body.argv.first().is_none_or(String::is_empty) {
         wrong.push("argv is empty, must name a program".into());
     }
     for (field, len) in [("argv", body.argv.len()), ("env", body.env.len())] {
-        if len > BODY_STRINGS {
-            wrong.push(format!("{field} has {len} entries, the limit is {BODY_STRINGS}"));
+        if len > MAX_BODY_STRINGS {
+            wrong.push(format!("{field} has {len} entries, the limit is {MAX_BODY_STRINGS}"));
         }
     }
     let mounts = body.container.mounts.len();
-    if mounts > MOUNTS {
-        wrong.push(format!("mounts has {mounts} entries, the limit is {MOUNTS}"));
+    if mounts > MAX_MOUNTS {
+        wrong.push(format!("mounts has {mounts} entries, the limit is {MAX_MOUNTS}"));
     }
     let signal = body.warning.signal;
     if signal > MAX_SIGNAL || UNCATCHABLE.contains(&signal) {
@@ -470,7 +470,7 @@ fn check_body(wrong: &mut Wrong, body: &Body, settings: &Settings) {
 
 fn check_shape(shape: &Shape, settings: &Settings) -> Result<(), Rejection> {
     let never = |detail: String| Err(Rejection::new(Code::NeverFits, detail));
-    if let Some(detail) = shape.uncuttable(settings) {
+    if let Some(detail) = shape.layout_error(settings) {
         return never(detail);
     }
     if u32::from(shape.nodes) > settings.parts_per_lease {
@@ -482,8 +482,8 @@ fn check_shape(shape: &Shape, settings: &Settings) -> Result<(), Rejection> {
     if !shape.is_open() && shape.gpus_per_node() as usize > MAX_GPUS {
         return never(format!("a machine would need {} GPUs, the limit is {MAX_GPUS}", shape.gpus_per_node()));
     }
-    let devices = shape.devices().into_iter().flatten().fold(0, |sum, _| sum + DEVICE_BYTES);
-    if u32::from(shape.nodes) * (PART_BYTES + shape.gpus_per_node() + devices) > PLACEMENT_BYTES {
+    let devices = shape.devices().into_iter().flatten().fold(0, |sum, _| sum + MAX_DEVICE_BYTES);
+    if u32::from(shape.nodes) * (PART_BYTES + shape.gpus_per_node() + devices) > MAX_PLACEMENT_BYTES {
         let (nodes, each) = (shape.nodes, shape.gpus_per_node());
         return never(format!("{nodes} machines with {each} GPUs each are more than one placement can name"));
     }
@@ -496,9 +496,9 @@ fn check_shape(shape: &Shape, settings: &Settings) -> Result<(), Rejection> {
 
 /// Collects the texts of wrong fields.
 #[derive(Default)]
-struct Wrong(Vec<String>);
+struct FieldErrors(Vec<String>);
 
-impl Wrong {
+impl FieldErrors {
     fn push(&mut self, what: String) {
         self.0.push(what);
     }

@@ -4,25 +4,25 @@
 //! or is in use), NOT_EMPTY (jobs, leases or tenants below), LIMIT. They change no key.
 
 use super::{names, people};
-use crate::account::{DEPTH, Policy, Tenant};
+use crate::account::{MAX_TENANT_DEPTH, Policy, Tenant};
 use crate::command::{Code, Rejection, Reply, SetPriority, SetTenant};
 use crate::ctx::DONE;
 use crate::id::*;
 use crate::ledger::WHOLE_PPM;
-use crate::people::few;
+use crate::people::abbreviate_names;
 use crate::record::*;
 use crate::spec::MAX_LIMIT_MS;
 use crate::state::State;
 
-const WEIGHTS: std::ops::RangeInclusive<u32> = 1..=1_000_000;
+const WEIGHT_RANGE: std::ops::RangeInclusive<u32> = 1..=1_000_000;
 /// Named priorities, and the tenants that one of them may name.
-const PRIORITIES: usize = 256;
-const ALLOWED: usize = 1_024;
+const MAX_PRIORITIES: usize = 256;
+const MAX_ALLOWED_TENANTS: usize = 1_024;
 /// Owners and members of one tenant.
-const OWNERS: usize = 64;
-const MEMBERS: usize = 1_024;
+const MAX_OWNERS: usize = 64;
+const MAX_MEMBERS: usize = 1_024;
 /// The share of a promise that names none.
-const SHARE_PPM: u32 = 950_000;
+const DEFAULT_OBJECTIVE_PPM: u32 = 950_000;
 
 pub(super) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection> {
     check_name("tenant", &set.name)?;
@@ -51,8 +51,8 @@ pub(super) fn set(state: &mut State, set: &SetTenant) -> Result<Reply, Rejection
     let new = Policy::default();
     let present = known.and_then(|id| state.tenants.get(&id)).map_or(&new, |tenant| &tenant.policy);
     let promise = promised(present.promise, set)?;
-    let owners = listed("owners", &present.owners, set.owners.as_deref(), OWNERS)?;
-    let members = listed("members", &present.members, set.members.as_deref(), MEMBERS)?;
+    let owners = listed("owners", &present.owners, set.owners.as_deref(), MAX_OWNERS)?;
+    let members = listed("members", &present.members, set.members.as_deref(), MAX_MEMBERS)?;
     let is_emptied = |names: &Vec<String>| !names.is_empty() && members.as_ref().is_some_and(Vec::is_empty);
     if set.members.as_ref().is_some_and(is_emptied) {
         let detail = "no member would be left, and all users could submit: an empty list says that this is meant";
@@ -99,11 +99,11 @@ pub(super) fn set_priority(state: &mut State, set: &SetPriority) -> Result<Reply
     if !known && !set.create {
         return Err(unknown_priority(&set.name));
     }
-    if !known && state.priorities.len() >= PRIORITIES {
-        return Err(Rejection::new(Code::Limit, format!("there are {PRIORITIES} priorities, the limit")));
+    if !known && state.priorities.len() >= MAX_PRIORITIES {
+        return Err(Rejection::new(Code::Limit, format!("there are {MAX_PRIORITIES} priorities, the limit")));
     }
-    if set.tenants.len() > ALLOWED {
-        return Err(invalid(format!("tenants names {}, the limit is {ALLOWED}", set.tenants.len())));
+    if set.tenants.len() > MAX_ALLOWED_TENANTS {
+        return Err(invalid(format!("tenants names {}, the limit is {MAX_ALLOWED_TENANTS}", set.tenants.len())));
     }
     let tenants = set.tenants.iter().map(|name| find(state, name)).collect::<Result<_, _>>()?;
     let class = Priority { value: set.value, tenants, preempts: set.preempts, preemptible: set.preemptible };
@@ -146,8 +146,8 @@ pub(super) fn check_member_as_user(state: &State, user: &str, tenant: TenantId) 
     let Some((id, closed)) = refuses.filter(|_| state.owners_of(tenant).all(|owner| owner != user)) else {
         return Ok(());
     };
-    let members = few(closed.policy.members.iter().map(String::as_str));
-    let owners = match few(state.owners_of(id)) {
+    let members = abbreviate_names(closed.policy.members.iter().map(String::as_str));
+    let owners = match abbreviate_names(state.owners_of(id)) {
         owners if owners.is_empty() => owners,
         owners => format!(" (owners: {owners})"),
     };
@@ -262,10 +262,10 @@ fn check_place(state: &State, known: Option<TenantId>, parent: Option<TenantId>)
 }
 
 fn check_depth(depth: usize) -> Result<(), Rejection> {
-    if depth <= DEPTH {
+    if depth <= MAX_TENANT_DEPTH {
         return Ok(());
     }
-    Err(Rejection::new(Code::Limit, format!("the tree of tenants would be {depth} deep, the limit is {DEPTH}")))
+    Err(Rejection::new(Code::Limit, format!("the tree of tenants would be {depth} deep, the limit is {MAX_TENANT_DEPTH}")))
 }
 
 /// Levels of the tree from this tenant down, itself included.
@@ -280,8 +280,8 @@ fn height(state: &State, id: TenantId) -> usize {
 
 fn check_numbers(set: &SetTenant) -> Result<(), Rejection> {
     let mut wrong = Vec::new();
-    if let Some(weight) = set.weight.filter(|weight| !WEIGHTS.contains(weight)) {
-        wrong.push(format!("weight is {weight}, must be {} to {}", WEIGHTS.start(), WEIGHTS.end()));
+    if let Some(weight) = set.weight.filter(|weight| !WEIGHT_RANGE.contains(weight)) {
+        wrong.push(format!("weight is {weight}, must be {} to {}", WEIGHT_RANGE.start(), WEIGHT_RANGE.end()));
     }
     for (field, ms) in [("default_limit_ms", set.default_limit_ms), ("max_limit_ms", set.max_limit_ms)] {
         if let Some(ms) = ms.filter(|ms| *ms > MAX_LIMIT_MS) {
@@ -292,21 +292,21 @@ fn check_numbers(set: &SetTenant) -> Result<(), Rejection> {
 }
 
 /// The tenant's promise after the command.
-fn promised(present: Promise, set: &SetTenant) -> Result<Promise, Rejection> {
+fn promised(present: WaitObjective, set: &SetTenant) -> Result<WaitObjective, Rejection> {
     let within_ms = set.start_within_ms.unwrap_or(present.within_ms);
     if within_ms == 0 {
         let alone = || invalid("start_share_ppm needs start_within_ms: the time within which that share starts".into());
-        return set.start_share_ppm.map_or(Ok(Promise::default()), |_| Err(alone()));
+        return set.start_share_ppm.map_or(Ok(WaitObjective::default()), |_| Err(alone()));
     }
     if !WAIT_BOUNDS_MS.contains(&within_ms) {
         let bounds = WAIT_BOUNDS_MS.map(|ms| ms.to_string()).join(", ");
         return Err(invalid(format!("start_within_ms is {within_ms}, must be one of {bounds}")));
     }
-    let share_ppm = set.start_share_ppm.unwrap_or(if present.within_ms == 0 { SHARE_PPM } else { present.share_ppm });
+    let share_ppm = set.start_share_ppm.unwrap_or(if present.within_ms == 0 { DEFAULT_OBJECTIVE_PPM } else { present.share_ppm });
     if !(1..=WHOLE_PPM).contains(&share_ppm) {
         return Err(invalid(format!("start_share_ppm is {share_ppm}, must be 1 to {WHOLE_PPM}")));
     }
-    Ok(Promise { within_ms, share_ppm })
+    Ok(WaitObjective { within_ms, share_ppm })
 }
 
 fn check_room(state: &State, known: Option<TenantId>) -> Result<(), Rejection> {

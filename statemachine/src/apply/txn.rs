@@ -10,28 +10,28 @@ use bytes::Bytes;
 use crate::command::{Code, Rejection, Reply};
 use crate::ctx::{Ctx, unknown_session};
 use crate::id::SessionId;
-use crate::keyspace::{Kv, Span};
+use crate::keyspace::{Kv, KeyRange};
 use crate::record::UserKey;
 use crate::state::State;
-use crate::user_keys::{BYTES, KEYS, KeyOp, Txn, TxnReply, USERS, size};
+use crate::user_keys::{MAX_TOTAL_BYTES, MAX_KEYS, KeyOp, Txn, TxnReply, USER_PREFIX, size};
 
 /// Most comparisons, and most operations of either list.
-const OPS: usize = 128;
+const MAX_OPS: usize = 128;
 /// Longest key, in bytes.
-const KEY_BYTES: usize = 512;
+const MAX_KEY_BYTES: usize = 512;
 /// Largest value, in bytes.
-const VALUE_BYTES: usize = 3 << 19;
+const MAX_VALUE_BYTES: usize = 3 << 19;
 /// Most keys that the reads of a transaction find, and most bytes of them: each replica collects them while it applies the
 /// entry.
-const READS: usize = 10_000;
-const READ_BYTES: u64 = 16 << 20;
+const MAX_READ_KEYS: usize = 10_000;
+const MAX_READ_BYTES: u64 = 16 << 20;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, txn: &Txn) -> Result<Reply, Rejection> {
     let most = [txn.compares.len(), txn.then.len(), txn.otherwise.len()].into_iter().max().unwrap_or(0);
-    if most > OPS {
+    if most > MAX_OPS {
         return Err(Rejection::new(
             Code::Limit,
-            format!("a list of the transaction has {most} parts, the limit is {OPS}"),
+            format!("a list of the transaction has {most} parts, the limit is {MAX_OPS}"),
         ));
     }
     let succeeded = txn.compares.iter().all(|compare| compare.holds(state));
@@ -49,7 +49,7 @@ fn check(state: &State, ops: &[KeyOp]) -> Result<(), Rejection> {
     for op in ops {
         match op {
             KeyOp::Get(span) => {
-                for (key, record) in state.user_keys_in(span).take(READS + 1) {
+                for (key, record) in state.user_keys_in(span).take(MAX_READ_KEYS + 1) {
                     reads += 1;
                     read_bytes = read_bytes.saturating_add(size(key, &record.value.value));
                 }
@@ -71,22 +71,22 @@ fn check(state: &State, ops: &[KeyOp]) -> Result<(), Rejection> {
         }
     }
     let limit = |what: String| Err(Rejection::new(Code::Limit, what));
-    if reads > READS || read_bytes > READ_BYTES {
-        return limit(format!("a transaction reads at most {READS} keys with {READ_BYTES} bytes"));
+    if reads > MAX_READ_KEYS || read_bytes > MAX_READ_BYTES {
+        return limit(format!("a transaction reads at most {MAX_READ_KEYS} keys with {MAX_READ_BYTES} bytes"));
     }
-    if written.is_empty() || keys <= KEYS && bytes <= BYTES {
+    if written.is_empty() || keys <= MAX_KEYS && bytes <= MAX_TOTAL_BYTES {
         return Ok(());
     }
-    limit(format!("there would be {keys} keys with {bytes} bytes below {USERS}, the limits are {KEYS} and {BYTES}"))
+    limit(format!("there would be {keys} keys with {bytes} bytes below {USER_PREFIX}, the limits are {MAX_KEYS} and {MAX_TOTAL_BYTES}"))
 }
 
 fn check_put(state: &State, key: &str, value: Option<&Bytes>, session: Option<SessionId>) -> Result<(), Rejection> {
-    if !key.starts_with(USERS) || key.len() > KEY_BYTES {
-        let detail = format!("a key begins with {USERS} and has at most {KEY_BYTES} bytes, not {}", key.len());
+    if !key.starts_with(USER_PREFIX) || key.len() > MAX_KEY_BYTES {
+        let detail = format!("a key begins with {USER_PREFIX} and has at most {MAX_KEY_BYTES} bytes, not {}", key.len());
         return Err(Rejection::new(Code::InvalidSpec, detail));
     }
-    if let Some(value) = value.filter(|value| value.len() > VALUE_BYTES) {
-        let detail = format!("the value has {} bytes, the limit is {VALUE_BYTES}", value.len());
+    if let Some(value) = value.filter(|value| value.len() > MAX_VALUE_BYTES) {
+        let detail = format!("the value has {} bytes, the limit is {MAX_VALUE_BYTES}", value.len());
         return Err(Rejection::new(Code::Limit, detail));
     }
     if (value.is_none() || session.is_none()) && !state.user_keys.contains(&key.to_owned()) {
@@ -102,9 +102,9 @@ fn check_put(state: &State, key: &str, value: Option<&Bytes>, session: Option<Se
 fn run(state: &mut State, ctx: &mut Ctx<'_>, op: &KeyOp) -> Vec<Kv> {
     let span = match op {
         KeyOp::Get(span) | KeyOp::Delete(span) => span,
-        KeyOp::Put { key, .. } => &Span::one(key),
+        KeyOp::Put { key, .. } => &KeyRange::one(key),
     };
-    let found: Vec<Kv> = state.user_keys_in(span).map(|(key, record)| Kv::of_user(key.clone(), record)).collect();
+    let found: Vec<Kv> = state.user_keys_in(span).map(|(key, record)| Kv::from_user_key(key.clone(), record)).collect();
     match op {
         KeyOp::Get(_) => {}
         KeyOp::Delete(_) => found.iter().for_each(|kv| state.set_user_key(ctx, &kv.key, None)),

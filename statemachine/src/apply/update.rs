@@ -15,7 +15,7 @@ use crate::ctx::{Ctx, DONE};
 use crate::event::Change;
 use crate::id::*;
 use crate::record::*;
-use crate::spec::{NICE_MOST, Terms};
+use crate::spec::{MAX_NICE, JobOptions};
 use crate::state::State;
 
 pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) -> Result<Reply, Rejection> {
@@ -33,7 +33,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
         let is_operator = state.is_at_least(Role::Operator, ctx.actor);
         spec.limit_ms = another_limit(state, is_operator, (id, job), lease.map(|lease| &lease.value), limit_ms)?;
     }
-    let judged = update.needs.as_ref().map(|new| needs::judge(state, (id, job), new, &mut spec)).transpose()?;
+    let judged = update.needs.as_ref().map(|new| needs::validate(state, (id, job), new, &mut spec)).transpose()?;
     let judged = judged.unwrap_or_default();
     reorder(state, job.tenant, &update.order, &mut spec)?;
     if let Some(most) = update.array_limit {
@@ -48,7 +48,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
         return DONE;
     }
     let wall_ms = state.meta.wall_ms;
-    let most_open = spec.array().map_or(0, |array| array.most_open(&state.meta.settings));
+    let most_open = spec.array().map_or(0, |array| array.max_open(&state.meta.settings));
     state.change_job(ctx, id, |state, ctx| {
         // The room that is kept for it was chosen for the former shape.
         if spec.shape != before.shape || spec.doublings() != before.doublings() {
@@ -63,7 +63,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
                 _ => former.limit_ms,
             };
             let times = changed.map_or(0, |it| it.times).saturating_add(1);
-            *changed = Some(Changed { rev: ctx.rev, times, former_limit_ms });
+            *changed = Some(SpecChange { rev: ctx.rev, times, former_limit_ms });
             judged.hold(&mut job.value, wall_ms);
             if let Some(progress) = job.value.progress_mut() {
                 progress.surplus = progress.open.saturating_sub(most_open);
@@ -71,7 +71,7 @@ pub(super) fn apply(state: &mut State, ctx: &mut Ctx<'_>, update: &UpdateJob) ->
         });
         // Marks the lease as changed: planners look only at changed leases, and this one's end has moved.
         token.and_then(|token| state.leases.update(&token, |_| ()));
-        ctx.tell(Change::JobSubmitted { job: id });
+        ctx.emit(Change::JobSubmitted { job: id });
     });
     DONE
 }
@@ -84,7 +84,7 @@ pub(super) fn another_limit(
     lease: Option<&Lease>,
     asked_ms: u64,
 ) -> Result<u64, Rejection> {
-    if let Some(wrong) = submit::wrong_limit(asked_ms) {
+    if let Some(wrong) = submit::time_limit_error(asked_ms) {
         return Err(Rejection::new(Code::InvalidSpec, wrong));
     }
     let by_operator = lease.is_some() && is_operator;
@@ -123,12 +123,12 @@ fn reorder(state: &State, tenant: TenantId, order: &NewOrder, spec: &mut JobSpec
         submit::set_priority(state, order.class.as_deref().unwrap_or_default(), tenant, spec)?;
     }
     if let Some(nice) = order.nice {
-        if nice.unsigned_abs() > NICE_MOST.unsigned_abs() {
-            let detail = format!("nice is {nice}, must be -{NICE_MOST} to {NICE_MOST}");
+        if nice.unsigned_abs() > MAX_NICE.unsigned_abs() {
+            let detail = format!("nice is {nice}, must be -{MAX_NICE} to {MAX_NICE}");
             return Err(Rejection::new(Code::InvalidSpec, detail));
         }
         spec.terms.get_or_insert_default().nice = nice;
     }
-    spec.terms.take_if(|terms| **terms == Terms::default());
+    spec.terms.take_if(|terms| **terms == JobOptions::default());
     Ok(())
 }

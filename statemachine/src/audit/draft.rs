@@ -5,7 +5,7 @@ use super::values::{Kind, Values};
 use crate::apply::{RELEASED, renamed};
 use crate::command::{Command, NewOrder, NodeOut, ShutOut, UpdateJob};
 use crate::id::JobId;
-use crate::people::{ACCOUNTS, CreateToken, NEWCOMERS};
+use crate::people::{ACCOUNTS, CreateToken, DEFAULT_ROLE_KEY};
 use crate::record::Partition;
 use crate::state::State;
 use crate::text::span;
@@ -24,7 +24,7 @@ enum Change {
 
 impl Draft {
     /// `None`: the command leaves no record.
-    pub fn of(state: &State, actor: &str, command: &Command) -> Option<Self> {
+    pub fn begin(state: &State, actor: &str, command: &Command) -> Option<Self> {
         let node = |id| format!("node {}", state.node_name(id));
         let set = |kind: Kind, name: &str| {
             let change = Change::Of(kind, name.to_owned(), kind.values(state, name));
@@ -77,7 +77,7 @@ impl Draft {
             }
 
             Command::SetPerson { name, role } => {
-                let whose = if name == NEWCOMERS { "newcomers".to_owned() } else { format!("person {name}") };
+                let whose = if name == DEFAULT_ROLE_KEY { "newcomers".to_owned() } else { format!("person {name}") };
                 (whose, format!("role {} -> {}", state.role_of(name).name(), role.name()))
             }
             Command::CreateToken(token) => (format!("token {}", token.name), created(token)),
@@ -106,7 +106,7 @@ impl Draft {
             Command::SetPartition { name, partition } => {
                 (format!("partition {name}"), partition.as_ref().map_or("removed".to_owned(), selected))
             }
-            Command::Federate(change) => change.told(state)?,
+            Command::Federate(change) => change.audit_text(state)?,
             Command::Note { subject, change } => (subject.clone(), change.clone()),
 
             Command::SubmitJob(_)
@@ -138,10 +138,10 @@ impl Draft {
     }
 
     /// What was changed, and how; `None` if the command changed nothing.
-    pub fn told(self, after: &State) -> Option<(String, String)> {
+    pub fn describe(self, after: &State) -> Option<(String, String)> {
         let change = match self.change {
             Change::Text(change) => change,
-            Change::Of(kind, name, before) => kind.told(before, after, &name)?,
+            Change::Of(kind, name, before) => kind.describe_change(before, after, &name)?,
         };
         Some((self.subject, change))
     }
@@ -176,7 +176,7 @@ fn updated(state: &State, update: &UpdateJob) -> Option<String> {
         class.as_ref().map(|class| format!("priority class \"{class}\"")),
         nice.map(|nice| format!("nice {} -> {nice}", before.nice())),
         update.array_limit.zip(before.array()).map(|(most, array)| format!("array limit {} -> {most}", array.throttle)),
-        update.needs.as_ref().map(|needs| needs.told()).filter(|told| !told.is_empty()),
+        update.needs.as_ref().map(|needs| needs.audit_text()).filter(|told| !told.is_empty()),
     ];
     let told: Vec<String> = changes.into_iter().flatten().collect();
     (!told.is_empty()).then(|| told.join(", "))

@@ -18,15 +18,15 @@ use crate::storage::snapshot::hex;
 use crate::text::utc;
 
 /// How long a record stays, in ms of cluster time.
-const KEPT_MS: u64 = 400 * 24 * 3_600_000;
+const RETENTION_MS: u64 = 400 * 24 * 3_600_000;
 /// Most bytes of all records, which have about 250 each.
-const MOST_BYTES: usize = 128 << 20;
+const MAX_LOG_BYTES: usize = 128 << 20;
 /// Bytes from which on a page is full.
 const PAGE_BYTES: usize = 32 << 10;
 
 /// One record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Act {
+pub struct AuditEntry {
     /// From 1, without gaps.
     pub number: u64,
     /// Wall time, as RFC 3339 in UTC.
@@ -39,7 +39,7 @@ pub struct Act {
     pub before: String,
 }
 
-impl Act {
+impl AuditEntry {
     /// `None` if the line is no record.
     pub fn read(line: &str) -> Option<Self> {
         serde_json::from_str(line).ok()
@@ -53,34 +53,34 @@ pub fn hash(line: &str) -> String {
 
 impl State {
     /// Number of the newest record; 0 = there is none.
-    pub fn last_act(&self) -> u64 {
+    pub fn last_audit_number(&self) -> u64 {
         let newest = self.audit.iter().next_back();
         newest.map_or(0, |(first, page)| first.saturating_add(u64::from(page.records)).saturating_sub(1))
     }
 
     /// Hash of the newest record; empty if there is none.
-    pub fn last_act_hash(&self) -> String {
+    pub fn last_audit_hash(&self) -> String {
         let newest = self.audit.iter().next_back().and_then(|(_, page)| page.lines.lines().next_back());
         newest.map(hash).unwrap_or_default()
     }
 
     /// The records after this number and from this time on, with their lines. The time is as in the records; empty =
     /// any.
-    pub fn acts<'a>(&'a self, after: u64, since: &'a str) -> impl Iterator<Item = (Act, &'a str)> {
+    pub fn audit_entries<'a>(&'a self, after: u64, since: &'a str) -> impl Iterator<Item = (AuditEntry, &'a str)> {
         let first = self.audit.range(..=after).next_back().map_or(0, |(first, _)| *first);
         let lines = self.audit.range(first..).flat_map(|(_, page)| page.lines.lines());
-        let acts = lines.filter_map(|line| Some((Act::read(line)?, line)));
+        let acts = lines.filter_map(|line| Some((AuditEntry::read(line)?, line)));
         acts.filter(move |(act, _)| act.number > after && act.time.as_str() >= since)
     }
 
-    pub(crate) fn add_act(&mut self, user: &str, subject: &str, change: &str) {
-        let act = Act {
-            number: self.last_act().saturating_add(1),
+    pub(crate) fn append_audit_entry(&mut self, user: &str, subject: &str, change: &str) {
+        let act = AuditEntry {
+            number: self.last_audit_number().saturating_add(1),
             time: utc(self.meta.wall_ms),
             user: clip(user),
             subject: clip(subject),
             change: clip(change),
-            before: self.last_act_hash(),
+            before: self.last_audit_hash(),
         };
         let mut line = serde_json::to_string(&act).expect("a record holds only texts and a number");
         line.push('\n');
@@ -100,14 +100,14 @@ impl State {
             }
             None => self.audit.insert(act.number, AuditPage { clock_ms, records: 1, lines: line }),
         }
-        self.forget_old_acts();
+        self.trim_audit_log();
     }
 
     /// Drops the oldest page if it is too old, or one too many. A new record fills at most one page, so one is enough.
-    fn forget_old_acts(&mut self) {
+    fn trim_audit_log(&mut self) {
         let (pages, now_ms) = (self.audit.len(), self.meta.clock_ms);
-        let is_over = |page: &AuditPage| pages > 1 && page.clock_ms.saturating_add(KEPT_MS) < now_ms;
-        let oldest = self.audit.iter().next().filter(|(_, page)| pages > MOST_BYTES / PAGE_BYTES || is_over(page));
+        let is_over = |page: &AuditPage| pages > 1 && page.clock_ms.saturating_add(RETENTION_MS) < now_ms;
+        let oldest = self.audit.iter().next().filter(|(_, page)| pages > MAX_LOG_BYTES / PAGE_BYTES || is_over(page));
         if let Some(first) = oldest.map(|(first, _)| *first) {
             self.audit.remove(&first);
         }

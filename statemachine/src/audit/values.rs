@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use crate::id::GpuTypeId;
-use crate::record::{Ceiling, Policy, Priority, Reservation, Tenant, Whom};
+use crate::record::{Ceiling, Policy, Priority, Reservation, Tenant, ReservationPurpose};
 use crate::settings::Planning;
 use crate::state::State;
 use crate::text::{span, utc};
@@ -58,7 +58,7 @@ impl Kind {
     }
 
     /// The difference to the values before, as `order fair -> fifo`; `None` if there is none.
-    pub fn told(self, before: Option<Values>, after: &State, name: &str) -> Option<String> {
+    pub fn describe_change(self, before: Option<Values>, after: &State, name: &str) -> Option<String> {
         let now = self.values(after, name);
         let (changed, begin): (Vec<String>, &str) = match (before, now) {
             (None, None) => return None,
@@ -119,7 +119,7 @@ fn policy(planning: &Planning) -> Values {
         ("max-priority", or_none(*max_priority)),
         (
             "lease",
-            if *lease_ms == crate::settings::UNLIMITED_LEASE_MS { "unlimited".to_owned() } else { span(*lease_ms) },
+            if *lease_ms == crate::settings::UNLIMITED_LEASE_TTL_MS { "unlimited".to_owned() } else { span(*lease_ms) },
         ),
         ("trace-collector", text(trace_collector)),
     ]
@@ -179,8 +179,8 @@ fn priority(state: &State, priority: &Priority) -> Values {
 
 fn reservation(state: &State, window: &Reservation) -> Values {
     let (tenants, users) = match &window.whom {
-        Whom::Maintenance => (Vec::new(), Vec::new()),
-        Whom::Jobs { tenants, users } => (
+        ReservationPurpose::Maintenance => (Vec::new(), Vec::new()),
+        ReservationPurpose::Jobs { tenants, users } => (
             tenants.iter().filter_map(|id| Some(state.tenants.get(id)?.name.as_str())).collect(),
             users.iter().map(|id| state.user_name(*id)).collect(),
         ),

@@ -8,7 +8,7 @@
 //!
 //! ```ignore
 //! /// The default must stand for what happened before the field existed.
-//! #[serde(with = "Grown::<1>")]
+//! #[serde(with = "Extension::<1>")]
 //! pub nice: i16,
 //! ```
 //!
@@ -138,7 +138,7 @@ pub const FIELDS: &[Field] = &[
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Field {
-    /// N in `Grown::<N>`: 1 for the first line, 2 for the second.
+    /// N in `Extension::<N>`: 1 for the first line, 2 for the second.
     pub number: u16,
     /// The struct that has the field, or the variant of an enum.
     pub of: &'static str,
@@ -158,7 +158,7 @@ const _: () = {
 
 /// Encodes the field of this number for serde: nothing in its place, and an item in the tail if it differs from its
 /// default.
-pub(crate) struct Grown<const NUMBER: usize>;
+pub(crate) struct Extension<const NUMBER: usize>;
 
 /// The newer fields of one record or command, which follow its released part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -197,7 +197,7 @@ thread_local! {
     static READING: RefCell<Option<Reading>> = const { RefCell::new(None) };
 }
 
-impl<const NUMBER: usize> Grown<NUMBER> {
+impl<const NUMBER: usize> Extension<NUMBER> {
     const PLACE: usize = {
         assert!(NUMBER >= 1 && NUMBER <= FIELDS.len(), "the field has no line in FIELDS");
         NUMBER - 1
@@ -292,7 +292,7 @@ mod tests {
 
     use super::*;
 
-    /// (number, struct or variant, name) of each field with `Grown` in a source.
+    /// (number, struct or variant, name) of each field with `Extension` in a source.
     fn uses(source: &str) -> Vec<(u16, String, String)> {
         let (mut uses, mut number, mut item, mut variant) = (Vec::new(), None, "", "");
         for line in source.lines() {
@@ -301,7 +301,7 @@ mod tests {
                 (item, variant) = (rest.split([' ', '<', '(', ';']).next().unwrap_or_default(), "");
             } else if let Some(name) = named.filter(|name| name.chars().all(char::is_alphanumeric)) {
                 variant = name;
-            } else if let Some(rest) = line.trim().strip_prefix("#[serde(with = \"Grown::<") {
+            } else if let Some(rest) = line.trim().strip_prefix("#[serde(with = \"Extension::<") {
                 number = Some(rest.trim_end_matches(">\")]").parse().expect("a number"));
             } else if let Some(number) = number.take() {
                 let name = line.trim().trim_start_matches("pub ").split(':').next().unwrap_or_default();

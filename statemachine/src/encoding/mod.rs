@@ -16,7 +16,7 @@ pub const LEVEL: u16 = 3;
 pub const CODEC: u8 = 1;
 
 /// Largest stored record, in bytes. The largest are a lease of 4,096 parts with all exits and a 256 KiB body.
-pub const RECORD_LIMIT: usize = 16 << 20;
+pub const MAX_RECORD_BYTES: usize = 16 << 20;
 
 /// Bytes that can't be read: damaged, or written by a newer binary. A client can't cause this.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,14 +45,14 @@ const CONFIG: bincode::config::Configuration = bincode::config::standard();
 
 /// Appends the bytes of `value` without the fields it gained since the first release.
 pub(crate) fn put<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) {
-    bincode::serde::encode_into_writer(value, Appending(out), CONFIG)
+    bincode::serde::encode_into_writer(value, VecWriter(out), CONFIG)
         .expect("records hold only types that bincode can write, and a Vec takes every byte");
 }
 
 /// bincode's own writer for a `Vec` goes through `std::io`, and counts the bytes.
-struct Appending<'a>(&'a mut Vec<u8>);
+struct VecWriter<'a>(&'a mut Vec<u8>);
 
-impl Writer for Appending<'_> {
+impl Writer for VecWriter<'_> {
     #[inline(always)]
     fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
         self.0.extend_from_slice(bytes);
@@ -62,7 +62,7 @@ impl Writer for Appending<'_> {
 
 /// Reads a value from the beginning of `bytes`. Also returns the number of bytes used.
 pub(crate) fn take<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), CodecError> {
-    bincode::serde::decode_from_slice::<T, _>(bytes, CONFIG.with_limit::<RECORD_LIMIT>())
+    bincode::serde::decode_from_slice::<T, _>(bytes, CONFIG.with_limit::<MAX_RECORD_BYTES>())
         .map_err(|err| CodecError::Payload(err.to_string()))
 }
 

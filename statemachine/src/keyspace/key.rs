@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use crate::event::QueuePlace;
+use crate::event::QueuePosition;
 use crate::id::*;
-use crate::user_keys::USERS;
+use crate::user_keys::USER_PREFIX;
 
 /// A parsed key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum Key {
 }
 
 impl Key {
-    pub(super) fn queue(tenant: &str, place: &QueuePlace) -> Self {
+    pub(super) fn queue(tenant: &str, place: &QueuePosition) -> Self {
         Key::Queue { tenant: tenant.into(), priority: place.priority, seq: place.seq, job: place.task.job }
     }
 
@@ -144,7 +144,7 @@ impl Collection {
             Collection::Retry => "/retry/",
             Collection::State => "/state/",
             Collection::Topology => "/topology/",
-            Collection::Users => USERS,
+            Collection::Users => USER_PREFIX,
         }
     }
 }

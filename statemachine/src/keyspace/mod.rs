@@ -35,9 +35,9 @@ pub use key::Key;
 use key::{Collection, numbers_with_prefix};
 pub use past::KeyChange;
 use serde::{Deserialize, Serialize};
-pub use span::Span;
+pub use span::KeyRange;
 
-use crate::event::{Change, Event, QueuePlace};
+use crate::event::{Change, Event, QueuePosition};
 use crate::id::*;
 use crate::record::*;
 use crate::sight::Reader;
@@ -59,7 +59,7 @@ pub struct Kv {
 }
 
 impl Kv {
-    pub(crate) fn of_user(key: String, record: &Versioned<UserKey>) -> Self {
+    pub(crate) fn from_user_key(key: String, record: &Versioned<UserKey>) -> Self {
         let (create_rev, mod_rev, version) = life_of(record);
         let UserKey { value, session } = record.value.clone();
         Self { key, value, create_rev, mod_rev, version, session }
@@ -98,30 +98,30 @@ pub fn project(event: &Event, state: &State) -> Vec<(String, Option<Bytes>)> {
 }
 
 /// A job with its body and task, from memory or history.
-enum Found<'a> {
+enum JobRecords<'a> {
     Live { job: &'a Versioned<Job>, body: Option<&'a Body>, task: Option<&'a Versioned<Task>> },
     Row(Arc<HistoryRow>),
 }
 
-impl Found<'_> {
+impl JobRecords<'_> {
     fn job(&self) -> &Versioned<Job> {
         match self {
-            Found::Live { job, .. } => job,
-            Found::Row(row) => &row.job,
+            JobRecords::Live { job, .. } => job,
+            JobRecords::Row(row) => &row.job,
         }
     }
 
     fn body(&self) -> Option<&Body> {
         match self {
-            Found::Live { body, .. } => *body,
-            Found::Row(row) => Some(&row.body),
+            JobRecords::Live { body, .. } => *body,
+            JobRecords::Row(row) => Some(&row.body),
         }
     }
 
     fn task(&self) -> Option<&Versioned<Task>> {
         match self {
-            Found::Live { task, .. } => *task,
-            Found::Row(row) => row.task.as_ref(),
+            JobRecords::Live { task, .. } => *task,
+            JobRecords::Row(row) => row.task.as_ref(),
         }
     }
 }
@@ -227,7 +227,7 @@ impl<'a> Keyspace<'a> {
             Key::Job(id) => {
                 let found = self.find(*id)?;
                 let job = found.job();
-                let changed = |it: Changed| (job.create_rev, it.rev, it.times.saturating_add(1));
+                let changed = |it: SpecChange| (job.create_rev, it.rev, it.times.saturating_add(1));
                 let life = job.value.changed().map_or(once(job.create_rev), changed);
                 (self.job_value(*id, &found)?, life)
             }
@@ -274,7 +274,7 @@ impl<'a> Keyspace<'a> {
             }
             Key::User(_) => {
                 let key = key.to_string();
-                return state.user_keys.get(&key).map(|record| Kv::of_user(key, record));
+                return state.user_keys.get(&key).map(|record| Kv::from_user_key(key, record));
             }
         };
         let (create_rev, mod_rev, version) = life;
@@ -282,9 +282,9 @@ impl<'a> Keyspace<'a> {
         Some(Kv { key, value, create_rev, mod_rev, version, session })
     }
 
-    fn find(&self, id: JobId) -> Option<Found<'a>> {
+    fn find(&self, id: JobId) -> Option<JobRecords<'a>> {
         if let Some(job) = self.state.jobs.get(&id) {
-            return Some(Found::Live {
+            return Some(JobRecords::Live {
                 job,
                 body: self.state.body(id),
                 task: self.state.tasks.get(&TaskKey::only(id)),
@@ -293,21 +293,21 @@ impl<'a> Keyspace<'a> {
         // Retention may have dropped a job whose row is still in memory.
         self.state.ended_job(id)?;
         let row = self.state.archived.get(&id).cloned();
-        row.or_else(|| self.history.and_then(|history| history(id))).map(Found::Row)
+        row.or_else(|| self.history.and_then(|history| history(id))).map(JobRecords::Row)
     }
 
-    fn job_value(&self, id: JobId, found: &Found<'_>) -> Option<String> {
+    fn job_value(&self, id: JobId, found: &JobRecords<'_>) -> Option<String> {
         // In history, the task of an array has no body of its own.
         let array = match found {
-            Found::Row(row) => row.body_in().and_then(|array| self.find(array)),
-            Found::Live { .. } => None,
+            JobRecords::Row(row) => row.body_in().and_then(|array| self.find(array)),
+            JobRecords::Live { .. } => None,
         };
         let body = array.as_ref().unwrap_or(found).body()?;
-        let seen = self.state.seen(self.reader, &found.job().value, Some(body), None);
+        let seen = self.state.redacted(self.reader, &found.job().value, Some(body), None);
         Some(value::job(self.state, id, &seen.job, seen.body))
     }
 
-    fn queued(&self, tenant: &str, priority: i32, seq: u64, id: JobId) -> Option<(String, Life)> {
+    fn queued(&self, tenant: &str, priority: i32, seq: u64, id: JobId) -> Option<(String, KeyRevisions)> {
         let job = self.state.jobs.get(&id)?;
         let (tenant_id, queue) = (job.value.tenant, job.value.queue);
         let key =
@@ -323,7 +323,7 @@ impl<'a> Keyspace<'a> {
         Some((value::queue(id), once(mod_rev)))
     }
 
-    fn queue_key(&self, place: &QueuePlace) -> Key {
+    fn queue_key(&self, place: &QueuePosition) -> Key {
         let tenant = self.state.tenants.get(&place.tenant).map_or("", |tenant| tenant.name.as_str());
         Key::queue(tenant, place)
     }
@@ -429,13 +429,13 @@ impl<'a> Keyspace<'a> {
 }
 
 /// Create revision, last revision, version.
-type Life = (Revision, Revision, u32);
+type KeyRevisions = (Revision, Revision, u32);
 
-fn once(rev: Revision) -> Life {
+fn once(rev: Revision) -> KeyRevisions {
     (rev, rev, 1)
 }
 
-fn life_of<T>(record: &Versioned<T>) -> Life {
+fn life_of<T>(record: &Versioned<T>) -> KeyRevisions {
     (record.create_rev, record.mod_rev, record.version)
 }
 

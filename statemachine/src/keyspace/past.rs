@@ -6,10 +6,10 @@ use std::collections::btree_map::Entry;
 use std::iter::from_fn;
 
 use super::key::Collection;
-use super::{Keyspace, Kv, Span, number_after};
+use super::{Keyspace, Kv, KeyRange, number_after};
 use crate::event::{Change, Compacted, Event};
 use crate::id::{Revision, SessionId};
-use crate::user_keys::USERS;
+use crate::user_keys::USER_PREFIX;
 
 /// What an event did to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,13 +29,13 @@ impl KeyChange {
 
 impl<'a> Keyspace<'a> {
     /// The keys of the span that an event changed.
-    pub fn changes(&self, event: &Event, span: &Span) -> Vec<KeyChange> {
+    pub fn changes(&self, event: &Event, span: &KeyRange) -> Vec<KeyChange> {
         if let Change::UserKey { key, before, now } = &event.what {
-            let shown = |record| Kv::of_user(key.clone(), record);
+            let shown = |record| Kv::from_user_key(key.clone(), record);
             let (before, now) = (before.as_deref().map(shown), now.as_deref().map(shown));
             return if span.has(key) { vec![KeyChange { key: key.clone(), now, before }] } else { Vec::new() };
         }
-        if span.is_in(USERS) {
+        if span.is_in(USER_PREFIX) {
             return Vec::new();
         }
         let changed = self.project(event).into_iter().enumerate().filter(|(_, (key, _))| span.has(key));
@@ -50,7 +50,7 @@ impl<'a> Keyspace<'a> {
 
     /// The keys of the span as of a revision, in the order of their bytes. Refused if the events no longer tell what one
     /// of them was.
-    pub fn as_of(&self, rev: Revision, span: &Span) -> Result<impl Iterator<Item = Kv> + use<'a>, Compacted> {
+    pub fn as_of(&self, rev: Revision, span: &KeyRange) -> Result<impl Iterator<Item = Kv> + use<'a>, Compacted> {
         let mut former = self.former(rev, span)?.into_iter().peekable();
         let (now, mut names) = (*self, self.names(span).peekable());
         let next = move || {
@@ -69,7 +69,7 @@ impl<'a> Keyspace<'a> {
     }
 
     /// What the keys that changed after the revision were at that time; `None`: not there.
-    fn former(&self, rev: Revision, span: &Span) -> Result<BTreeMap<String, Option<Kv>>, Compacted> {
+    fn former(&self, rev: Revision, span: &KeyRange) -> Result<BTreeMap<String, Option<Kv>>, Compacted> {
         let (mut told, mut former) = (BTreeMap::new(), BTreeMap::new());
         if rev >= self.state.meta.rev {
             return Ok(former);
@@ -98,7 +98,7 @@ impl<'a> Keyspace<'a> {
     }
 
     /// Keys of the span, in order; some may not exist.
-    fn names(&self, span: &Span) -> Box<dyn Iterator<Item = String> + 'a> {
+    fn names(&self, span: &KeyRange) -> Box<dyn Iterator<Item = String> + 'a> {
         let (now, span) = (*self, span.clone());
         if span.end.is_empty() {
             // A folder would go through all keys that begin so.

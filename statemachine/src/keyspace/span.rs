@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 
 /// One key, or all keys from one on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Span {
+pub struct KeyRange {
     pub key: Bytes,
     /// The first key behind the span; empty: it is `key` alone; a zero byte: it has no end.
     pub end: Bytes,
 }
 
-impl Span {
+impl KeyRange {
     pub fn one(key: &str) -> Self {
         Self { key: Bytes::copy_from_slice(key.as_bytes()), end: Bytes::new() }
     }
@@ -76,16 +76,16 @@ fn behind(prefix: &str) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn span(key: &'static [u8], end: &'static [u8]) -> Span {
-        Span { key: Bytes::from_static(key), end: Bytes::from_static(end) }
+    fn span(key: &'static [u8], end: &'static [u8]) -> KeyRange {
+        KeyRange { key: Bytes::from_static(key), end: Bytes::from_static(end) }
     }
 
     #[test]
     fn a_span_has_the_keys_that_etcds_clients_mean() {
         let keys = ["/a", "/a/1", "/a/10", "/a/2", "/b"];
-        let has = |span: &Span| keys.into_iter().filter(|key| span.has(key)).collect::<Vec<_>>();
+        let has = |span: &KeyRange| keys.into_iter().filter(|key| span.has(key)).collect::<Vec<_>>();
         assert_eq!(has(&span(b"/a/1", b"")), ["/a/1"]);
-        assert_eq!(has(&Span::below("/a/1")), ["/a/1", "/a/10"]);
+        assert_eq!(has(&KeyRange::below("/a/1")), ["/a/1", "/a/10"]);
         assert_eq!(has(&span(b"/a/10", b"\0")), ["/a/10", "/a/2", "/b"]);
         assert_eq!(has(&span(b"\0", b"\0")), keys);
         assert_eq!(has(&span(b"/b", b"/a")), [""; 0]);
@@ -94,13 +94,13 @@ mod tests {
     #[test]
     fn a_span_knows_its_folder() {
         for (span, is_in, meets, stem) in [
-            (Span::one("/user/a"), true, true, "/user/a"),
-            (Span::below("/user/"), true, true, "/user/"),
+            (KeyRange::one("/user/a"), true, true, "/user/a"),
+            (KeyRange::below("/user/"), true, true, "/user/"),
             (span(b"/user/a", b"/user/c"), true, true, ""),
             (span(b"/user/a", b"/user1"), false, true, ""),
             (span(b"/user/a", b"\0"), false, true, ""),
-            (Span::below("/"), false, true, "/"),
-            (Span::one("/jobs/1"), false, false, "/jobs/1"),
+            (KeyRange::below("/"), false, true, "/"),
+            (KeyRange::one("/jobs/1"), false, false, "/jobs/1"),
             (span(b"/jobs/", b"/user/"), false, false, ""),
             (span(b"/user/\xff", b"\0"), false, true, ""),
         ] {

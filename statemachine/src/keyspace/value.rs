@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 use crate::id::*;
 use crate::record::*;
 use crate::selector::Selector;
-use crate::spec::{After, Container, JobSpec, Mount, Shape, Terms};
+use crate::spec::{After, Container, JobSpec, Mount, Shape, JobOptions};
 use crate::state::State;
 use crate::view::{LeaseView, TaskView};
 
@@ -29,8 +29,8 @@ fn token(token: Option<Token>) -> Value {
 /// see neither that nor the labels.
 pub(super) fn job(state: &State, id: JobId, job: &Job, body: Option<&Body>) -> String {
     let JobSpec { name, priority, shape, limit_ms, lease_ttl_ms, kill_grace_ms, retry, labels, terms } = &job.spec;
-    let no_terms = Terms::default();
-    let Terms {
+    let no_terms = JobOptions::default();
+    let JobOptions {
         begin_wall_ms,
         deadline_wall_ms,
         after: parents,
@@ -114,7 +114,7 @@ fn container(container: &Container) -> Value {
 
 /// The machines that the job may use.
 fn machines(shape: &Shape) -> Value {
-    let asked = shape.machines.as_ref().map(|selector| Selector { devices: Counts::new(), ..selector.asked() });
+    let asked = shape.machines.as_ref().map(|selector| Selector { devices: Counts::new(), ..selector.user_specified() });
     asked.filter(|selector| !selector.is_empty()).map_or(Value::Null, |selector| {
         json!({
             "constraint": selector.constraint.to_string(),

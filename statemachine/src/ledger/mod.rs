@@ -7,14 +7,14 @@ mod service;
 mod totals;
 mod usage;
 
-pub use periods::{DAYS, Days, MONTHS, ROWS, day_of};
-pub use service::{SERVICE_DAYS, Service};
-pub use totals::{OTHERS, TENANTS, TYPES};
+pub use periods::{RETENTION_DAYS, Days, RETENTION_MONTHS, MAX_DETAILED_ROWS, day_of};
+pub use service::{DEFAULT_REPORT_DAYS, WaitStats};
+pub use totals::{OTHERS, MAX_TENANTS, MAX_GPU_TYPES};
 pub use usage::{Grouping, UsageKey};
 
 use crate::check::{Violation, must};
 use crate::id::TenantId;
-use crate::record::{Promise, WAIT_BOUNDS_MS};
+use crate::record::{WaitObjective, WAIT_BOUNDS_MS};
 use crate::state::State;
 
 /// All of a tenant's jobs, in parts per million.
@@ -34,19 +34,19 @@ impl State {
         must(self.keeps_accounts() || is_empty, "accounts_bounded", || "there are accounts below level 2".into())?;
         let few = periods::is_bounded(&self.spent) && periods::is_bounded(&self.waits);
         must(few, "accounts_bounded", || format!("{} rows of use, {} of waits", self.spent.len(), self.waits.len()))?;
-        must(self.totals.len() <= TENANTS + 1, "accounts_bounded", || format!("{} totals", self.totals.len()))?;
+        must(self.totals.len() <= MAX_TENANTS + 1, "accounts_bounded", || format!("{} totals", self.totals.len()))?;
         for (account, spent) in self.spent.iter() {
             must(spent.adds_up(), "accounts_add_up", || format!("{account:?} has {spent:?}"))?;
         }
         for (name, totals) in self.totals.iter() {
-            must(totals.gpus.len() <= TYPES + 1, "accounts_bounded", || format!("tenant {name} has {totals:?}"))?;
+            must(totals.gpus.len() <= MAX_GPU_TYPES + 1, "accounts_bounded", || format!("tenant {name} has {totals:?}"))?;
             let adds_up = totals.gpus.values().all(|spent| spent.adds_up());
             must(adds_up, "accounts_add_up", || format!("tenant {name} has {totals:?}"))?;
         }
         for (_, tenant) in self.tenants.iter() {
             let promise = tenant.policy.promise;
             let is_sound = WAIT_BOUNDS_MS.contains(&promise.within_ms) && (1..=WHOLE_PPM).contains(&promise.share_ppm);
-            must(is_sound || promise == Promise::default(), "policy_in_bounds", || {
+            must(is_sound || promise == WaitObjective::default(), "policy_in_bounds", || {
                 format!("tenant {} is promised {promise:?}", tenant.name)
             })?;
         }

@@ -8,11 +8,11 @@ use crate::table::Table;
 use crate::text::{date, utc};
 
 /// Days with rows of their own.
-pub const DAYS: usize = 100;
+pub const RETENTION_DAYS: usize = 100;
 /// Months that are kept before these days.
-pub const MONTHS: usize = 60;
+pub const RETENTION_MONTHS: usize = 60;
 /// Rows of a table from which on new ones name no user. With a fifth more they name nothing but their day.
-pub const ROWS: usize = 500_000;
+pub const MAX_DETAILED_ROWS: usize = 500_000;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
 /// The last day of the year 9999.
@@ -133,12 +133,12 @@ fn periods<V: Clone>(table: &Table<Account, V>) -> (Vec<Period>, Vec<Period>) {
 
 pub(super) fn is_bounded<V: Clone>(table: &Table<Account, V>) -> bool {
     let (months, days) = periods(table);
-    months.len() <= MONTHS && days.len() <= DAYS && table.len() <= ROWS + ROWS / 5 + DAYS + MONTHS
+    months.len() <= RETENTION_MONTHS && days.len() <= RETENTION_DAYS && table.len() <= MAX_DETAILED_ROWS + MAX_DETAILED_ROWS / 5 + RETENTION_DAYS + RETENTION_MONTHS
 }
 
 /// Adds to the row of a day.
 pub(super) fn book<V: Sum>(table: &mut Table<Account, V>, key: Account, more: &V) {
-    book_within(table, key, more, ROWS);
+    book_within(table, key, more, MAX_DETAILED_ROWS);
 }
 
 fn book_within<V: Sum>(table: &mut Table<Account, V>, mut key: Account, more: &V, rows: usize) {
@@ -167,12 +167,12 @@ fn add<V: Sum>(table: &mut Table<Account, V>, key: Account, more: &V) {
 /// After one more day: the oldest day becomes part of its month, and the oldest month goes.
 fn make_room<V: Sum>(table: &mut Table<Account, V>) {
     let (_, days) = periods(table);
-    let Some(oldest) = days.first().filter(|_| days.len() > DAYS) else { return };
+    let Some(oldest) = days.first().filter(|_| days.len() > RETENTION_DAYS) else { return };
     for (key, row) in take(table, *oldest) {
         add(table, Account { period: key.period.month(), ..key }, &row);
     }
     let (months, _) = periods(table);
-    if let Some(oldest) = months.first().filter(|_| months.len() > MONTHS) {
+    if let Some(oldest) = months.first().filter(|_| months.len() > RETENTION_MONTHS) {
         take(table, *oldest);
     }
 }
@@ -187,20 +187,20 @@ fn take<V: Clone>(table: &mut Table<Account, V>, period: Period) -> Vec<(Account
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::Spent;
+    use crate::record::ResourceTime;
 
     /// 2024-01-01.
     const NEW_YEAR: u32 = 19_723;
 
-    fn one() -> Spent {
-        Spent { held_ms: 1, ..Spent::default() }
+    fn one() -> ResourceTime {
+        ResourceTime { held_ms: 1, ..ResourceTime::default() }
     }
 
     fn key(day: u32, tenant: &str, user: &str) -> Account {
         Account { period: Period::Day(day), tenant: tenant.into(), gpu_type: "h100".into(), user: user.into() }
     }
 
-    fn held(table: &Table<Account, Spent>, days: Days) -> u64 {
+    fn held(table: &Table<Account, ResourceTime>, days: Days) -> u64 {
         days.as_kept(table).rows(table).map(|(_, row)| row.held_ms).sum()
     }
 
@@ -218,7 +218,7 @@ mod tests {
         book(&mut table, key(LAST_DAY, "lab", "ann"), &one());
         assert_eq!(held(&table, days(0, 140)), 140, "a clock that leapt drops nothing");
         (140..2_200).for_each(|nth| book(&mut table, key(NEW_YEAR + nth, "lab", "ann"), &one()));
-        assert!(is_bounded(&table) && table.len() == DAYS + MONTHS && held(&table, days(0, 31)) == 0);
+        assert!(is_bounded(&table) && table.len() == RETENTION_DAYS + RETENTION_MONTHS && held(&table, days(0, 31)) == 0);
     }
 
     #[test]

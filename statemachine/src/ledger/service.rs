@@ -12,11 +12,11 @@ use crate::record::*;
 use crate::state::{QueueKey, State};
 
 /// The days of a report that names none, and of the figures for monitoring.
-pub const SERVICE_DAYS: u32 = 30;
+pub const DEFAULT_REPORT_DAYS: u32 = 30;
 
 /// How the jobs of a tenant and of those below it were served.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Service {
+pub struct WaitStats {
     pub waits: Waits,
     /// Jobs that still wait for their first start, by their wait so far.
     pub waiting: WaitCounts,
@@ -36,7 +36,7 @@ fn split(counts: &WaitCounts, bound_ms: u64) -> (u64, u64) {
     (sum(within), sum(above))
 }
 
-impl Service {
+impl WaitStats {
     pub fn started(&self) -> u64 {
         sum(&self.waits.started)
     }
@@ -119,13 +119,13 @@ impl State {
 
     /// How the present tenants that are `wanted` were served on these days; and the days that this is of. Jobs that still
     /// wait count if the state's day is among them.
-    pub fn service(&self, days: Days, wanted: impl Fn(&Tenant) -> bool) -> (Days, BTreeMap<TenantId, Service>) {
+    pub fn service(&self, days: Days, wanted: impl Fn(&Tenant) -> bool) -> (Days, BTreeMap<TenantId, WaitStats>) {
         let days = days.as_kept(&self.waits);
         let tenants = || self.tenants.iter().filter(|(_, tenant)| !tenant.removed);
         let mut own: BTreeMap<&str, Waits> = BTreeMap::new();
         days.rows(&self.waits).for_each(|(account, waits)| own.entry(&account.tenant).or_default().add(waits));
-        let mut served: BTreeMap<TenantId, Service> =
-            tenants().filter(|(_, tenant)| wanted(tenant)).map(|(id, _)| (*id, Service::default())).collect();
+        let mut served: BTreeMap<TenantId, WaitStats> =
+            tenants().filter(|(_, tenant)| wanted(tenant)).map(|(id, _)| (*id, WaitStats::default())).collect();
         let has_today = days.has(day_of(self.meta.wall_ms));
         for (id, tenant) in tenants() {
             let above: Vec<TenantId> = self.tenant_chain(*id).map(|(id, _)| id).collect();

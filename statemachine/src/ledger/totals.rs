@@ -3,21 +3,21 @@
 
 use std::collections::BTreeMap;
 
-use super::usage::place_of;
+use super::usage::outcome_index;
 use crate::id::*;
 use crate::record::*;
 use crate::state::State;
 
 /// Top tenants with counters of their own.
-pub const TENANTS: usize = 50;
+pub const MAX_TENANTS: usize = 50;
 /// GPU types with counters of their own, in each of them.
-pub const TYPES: usize = 16;
+pub const MAX_GPU_TYPES: usize = 16;
 /// The name under which all further tenants and types are counted.
 pub const OTHERS: &str = "other";
 
 impl Totals {
-    fn of_type(&mut self, name: &str) -> &mut Spent {
-        let is_own = self.gpus.contains_key(name) || self.gpus.len() < TYPES;
+    fn of_type(&mut self, name: &str) -> &mut ResourceTime {
+        let is_own = self.gpus.contains_key(name) || self.gpus.len() < MAX_GPU_TYPES;
         self.gpus.entry(if is_own { name } else { OTHERS }.to_owned()).or_default()
     }
 }
@@ -36,7 +36,7 @@ impl State {
             let has_others = self.totals.contains(&others);
             // Open leases may have been shown among the others: they stay there.
             let is_shown = has_others && !top.used.gpus.is_empty();
-            if is_shown || self.totals.len() - usize::from(has_others) >= TENANTS {
+            if is_shown || self.totals.len() - usize::from(has_others) >= MAX_TENANTS {
                 name = others;
             }
             if !self.totals.contains(&name) {
@@ -51,7 +51,7 @@ impl State {
     }
 
     pub(crate) fn count_outcome(&mut self, tenant: TenantId, outcome: TaskOutcome) {
-        let place = place_of(outcome);
+        let place = outcome_index(outcome);
         self.count(tenant, |totals| totals.ended[place] = totals.ended[place].saturating_add(1));
     }
 
@@ -61,9 +61,9 @@ impl State {
             (self.course(lease, Some(verdict)), self.meta.real_ms().saturating_sub(lease.taken_ms()));
         let of_type = |(id, count): (&GpuTypeId, &u32)| {
             let spent = course.spent(&course.whole(), *count, 0);
-            (self.gpu_type_name(*id).to_owned(), Spent { held_ms: held_ms.saturating_mul(u64::from(*count)), ..spent })
+            (self.gpu_type_name(*id).to_owned(), ResourceTime { held_ms: held_ms.saturating_mul(u64::from(*count)), ..spent })
         };
-        let by_type: Vec<(String, Spent)> = lease.amounts.gpus.iter().map(of_type).collect();
+        let by_type: Vec<(String, ResourceTime)> = lease.amounts.gpus.iter().map(of_type).collect();
         self.count(tenant, |totals| {
             let attempts = totals.attempts.entry(verdict).or_default();
             *attempts = attempts.saturating_add(1);
@@ -94,7 +94,7 @@ impl State {
         for ((tenant, gpu_type), held_ms) in open {
             let own = self.top_tenant(tenant).map(|top| top.name.as_str()).filter(|name| all.contains_key(*name));
             if let Some(totals) = all.get_mut(own.unwrap_or(OTHERS)) {
-                totals.of_type(self.gpu_type_name(gpu_type)).add(&Spent { held_ms, ..Spent::default() });
+                totals.of_type(self.gpu_type_name(gpu_type)).add(&ResourceTime { held_ms, ..ResourceTime::default() });
             }
         }
         all

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::periods::{DAY_MS, DAYS, Days, MONTHS, book, day_of, midnight_ms};
+use super::periods::{DAY_MS, RETENTION_DAYS, Days, RETENTION_MONTHS, book, day_of, midnight_ms};
 use crate::record::*;
 use crate::sight::Reader;
 use crate::state::State;
 
 /// Of a longer attempt only so much is booked: more is not kept.
-const LONGEST_MS: u64 = (DAYS + 31 * MONTHS) as u64 * DAY_MS.unsigned_abs();
+const MAX_BOOKED_DURATION_MS: u64 = (RETENTION_DAYS + 31 * RETENTION_MONTHS) as u64 * DAY_MS.unsigned_abs();
 
 /// By what the rows of a report differ.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -33,20 +33,20 @@ pub struct UsageKey {
 }
 
 /// The times of an attempt, as Unix times in ms.
-pub(super) struct Course {
+pub(super) struct AttemptTimes {
     held: Range<i64>,
     ran: Range<i64>,
     lost: Range<i64>,
     gpus: GpuUse,
 }
 
-impl Course {
+impl AttemptTimes {
     pub(super) fn whole(&self) -> Range<i64> {
         self.held.clone()
     }
 
     /// What so many GPUs and cores used of it within this time.
-    pub(super) fn spent(&self, within: &Range<i64>, gpus: u32, cores: u32) -> Spent {
+    pub(super) fn spent(&self, within: &Range<i64>, gpus: u32, cores: u32) -> ResourceTime {
         let of = |part: &Range<i64>, count: u32| {
             let ms = part.end.min(within.end).saturating_sub(part.start.max(within.start));
             u64::try_from(ms).unwrap_or(0).saturating_mul(u64::from(count))
@@ -54,7 +54,7 @@ impl Course {
         let (held_ms, ran_ms) = (of(&self.held, gpus), of(&self.ran, gpus));
         let whole = u128::from(self.gpus.looks) * 100;
         let busy_ms = (u128::from(ran_ms) * u128::from(self.gpus.busy_sum)).checked_div(whole);
-        Spent {
+        ResourceTime {
             held_ms,
             measured_ms: busy_ms.map_or(0, |_| held_ms),
             busy_ms: busy_ms.map_or(0, |ms| u64::try_from(ms).map_or(ran_ms, |ms| ms.min(ran_ms))),
@@ -66,7 +66,7 @@ impl Course {
 }
 
 /// The place of an outcome in `TaskOutcome::ALL`.
-pub(super) fn place_of(outcome: TaskOutcome) -> usize {
+pub(super) fn outcome_index(outcome: TaskOutcome) -> usize {
     TaskOutcome::ALL.iter().position(|known| *known == outcome).unwrap_or(0)
 }
 
@@ -77,14 +77,14 @@ impl State {
     }
 
     /// `verdict`: `None` while the lease is open; how busy its GPUs were is told at its end.
-    pub(super) fn course(&self, lease: &Lease, verdict: Option<VerdictKind>) -> Course {
+    pub(super) fn course(&self, lease: &Lease, verdict: Option<VerdictKind>) -> AttemptTimes {
         use VerdictKind::*;
         let ended_ms = self.ended_ms(lease);
-        let taken_ms = lease.taken_ms().clamp(ended_ms.saturating_sub(LONGEST_MS), ended_ms);
+        let taken_ms = lease.taken_ms().clamp(ended_ms.saturating_sub(MAX_BOOKED_DURATION_MS), ended_ms);
         let from = |ms: u64| self.wall_of(ms.clamp(taken_ms, ended_ms))..self.wall_of(ended_ms);
         let is_lost = matches!(verdict, Some(Lost | LaunchNode | GpuFault | Preempted));
         let kept_ms = self.checkpointed_ms(lease).unwrap_or(taken_ms);
-        Course {
+        AttemptTimes {
             held: from(taken_ms),
             ran: from(lease.began_ms().unwrap_or(ended_ms)),
             lost: from(if is_lost { kept_ms } else { ended_ms }),
@@ -99,7 +99,7 @@ impl State {
     }
 
     /// The rows that an attempt adds to, with what it adds. Its cores and its outcome stand with its first GPU type.
-    fn rows_of(&self, lease: &Lease, course: &Course, outcome: Option<TaskOutcome>) -> Vec<(Account, Spent)> {
+    fn rows_of(&self, lease: &Lease, course: &AttemptTimes, outcome: Option<TaskOutcome>) -> Vec<(Account, ResourceTime)> {
         let Some(job) = self.jobs.get(&lease.task.job).map(|job| &job.value) else { return Vec::new() };
         let gpus = &lease.amounts.gpus;
         let types = gpus.iter().map(|(id, count)| (self.gpu_type_name(*id), *count));
@@ -111,7 +111,7 @@ impl State {
                 let cores = if nth == 0 { lease.amounts.cores } else { 0 };
                 let mut spent = course.spent(&(midnight_ms(day)..midnight_ms(day) + DAY_MS), count, cores);
                 if let Some(outcome) = outcome.filter(|_| nth == 0 && day == last) {
-                    spent.ended[place_of(outcome)] = 1;
+                    spent.ended[outcome_index(outcome)] = 1;
                 }
                 let account = Account {
                     period: Period::Day(day),
@@ -119,7 +119,7 @@ impl State {
                     gpu_type: gpu_type.to_owned(),
                     user: self.user_name(job.user).to_owned(),
                 };
-                rows.extend((spent != Spent::default()).then_some((account, spent)));
+                rows.extend((spent != ResourceTime::default()).then_some((account, spent)));
             }
         }
         rows
@@ -163,10 +163,10 @@ impl State {
         days: Days,
         by: Grouping,
         counts: impl Fn(&Account) -> bool,
-    ) -> (Days, BTreeMap<UsageKey, Spent>) {
+    ) -> (Days, BTreeMap<UsageKey, ResourceTime>) {
         let days = days.as_kept(&self.spent);
-        let mut sums: BTreeMap<UsageKey, Spent> = BTreeMap::new();
-        let mut add = |account: &Account, spent: &Spent| {
+        let mut sums: BTreeMap<UsageKey, ResourceTime> = BTreeMap::new();
+        let mut add = |account: &Account, spent: &ResourceTime| {
             if !counts(account) {
                 return;
             }

@@ -1,6 +1,6 @@
 //! The invariants of loans within one cluster. Those across clusters are judged by the simulation.
 
-use super::{ATTEMPTS, TOKENS};
+use super::{MAX_GUEST_ATTEMPTS, TOKENS_PER_LOAN};
 use crate::check::{Violation, must};
 use crate::id::*;
 use crate::record::Job;
@@ -15,11 +15,11 @@ impl State {
         if let Some(loan) = job.loan() {
             let is_open = job.ended.is_none() && job.spec.abroad().is_some() && self.partner(&loan.partner).is_some();
             must(is_open, "loan_iff_away", || format!("job {id} can't have {loan:?}"))?;
-            let is_minted = loan.id.0.saturating_add(TOKENS - 1) <= self.meta.token.0 && loan.attempts() <= ATTEMPTS;
+            let is_minted = loan.id.0.saturating_add(TOKENS_PER_LOAN - 1) <= self.meta.token.0 && loan.attempts() <= MAX_GUEST_ATTEMPTS;
             must(is_minted, "token_grows", || format!("job {id} has {loan:?}, above the counter"))?;
         }
         let attempts = job.origin().and(self.tasks.get(&TaskKey::only(id))).map_or(0, |task| task.value.attempt);
-        must(attempts <= ATTEMPTS, "token_grows", || format!("guest {id} has had {attempts} attempts"))
+        must(attempts <= MAX_GUEST_ATTEMPTS, "token_grows", || format!("guest {id} has had {attempts} attempts"))
     }
 
     /// A guest's record has its end as soon as its job has ended, and each is of a partner.

@@ -2,17 +2,17 @@
 
 use planted::{Bug, planted};
 
-use super::{Holdings, LATE_MS, Ledger, MOVES, OFFERS, Offer, Open, Statement};
+use super::{Holdings, LATE_START_TIMEOUT_MS, Ledger, MAX_MOVES, MAX_OFFERS, Offer, LedgerEntry, Statement};
 use crate::command::SubmitJob;
 use crate::id::*;
-use crate::record::spec::Terms;
+use crate::record::spec::JobOptions;
 use crate::record::*;
 use crate::state::State;
 
 /// Bytes of commands and variables in one ledger, beyond its first offer.
-const OFFER_BYTES: usize = 128 << 10;
+const MAX_OFFER_BYTES: usize = 128 << 10;
 /// Loans that one command takes up.
-const ADOPTED: usize = 4_096;
+const MAX_ADOPTED_LOANS: usize = 4_096;
 
 impl State {
     /// The open loans to a partner, oldest first.
@@ -51,12 +51,12 @@ impl State {
         for (id, job, loan) in self.loans_to(partner.cluster) {
             let wish = self.wish(job, loan);
             ledger.lease_ms = ledger.lease_ms.max(self.meta.finite_lease_ms(job.spec.lease_ttl_ms));
-            ledger.loans.push(Open { loan: loan.id, to_life: loan.to_life, wish, seen: loan.seen });
+            ledger.loans.push(LedgerEntry { loan: loan.id, to_life: loan.to_life, wish, seen: loan.seen });
             let is_due = loan.seen.is_none() && wish == Wish::Keep && loan.id > own.life;
-            if is_due && ledger.offers.len() < OFFERS && bytes <= OFFER_BYTES {
+            if is_due && ledger.offers.len() < MAX_OFFERS && bytes <= MAX_OFFER_BYTES {
                 let offer = self.offer(id, job, loan);
                 bytes += offer.submit.body.size();
-                ledger.offers.extend((ledger.offers.is_empty() || bytes <= OFFER_BYTES).then_some(offer));
+                ledger.offers.extend((ledger.offers.is_empty() || bytes <= MAX_OFFER_BYTES).then_some(offer));
             }
         }
         Some(ledger)
@@ -66,11 +66,11 @@ impl State {
     pub fn wish(&self, job: &Job, loan: &Loan) -> Wish {
         let (moves, skipped_by) = job.lending().map_or((0, None), |lending| (lending.moves, lending.skipped_by));
         let waited_ms = self.meta.clock_ms.saturating_sub(loan.waits_since_ms);
-        let is_late = loan.live.is_none() && loan.within_ms.is_some_and(|ms| waited_ms > ms.saturating_add(LATE_MS));
+        let is_late = loan.live.is_none() && loan.within_ms.is_some_and(|ms| waited_ms > ms.saturating_add(LATE_START_TIMEOUT_MS));
         match () {
             () if self.is_stopped(job) || skipped_by.is_some() => Wish::Cancel,
             () if loan.is_recalled => Wish::Requeue,
-            () if job.holds.user || self.is_kept_back(job) || is_late && moves < MOVES => Wish::Return,
+            () if job.holds.user || self.is_kept_back(job) || is_late && moves < MAX_MOVES => Wish::Return,
             () => Wish::Keep,
         }
     }
@@ -107,7 +107,7 @@ impl State {
             spec.lease_ttl_ms = spec.lease_ttl_ms.min(bound_ms / 2);
             spec.kill_grace_ms = spec.kill_grace_ms.min(spec.lease_ttl_ms / 4);
         }
-        spec.terms = spec.terms.as_deref().and_then(Terms::of_guest);
+        spec.terms = spec.terms.as_deref().and_then(JobOptions::of_guest);
         let mut body = self.body(id).cloned().unwrap_or_default();
         if let Some(attached) = &mut body.attached {
             (attached.items, attached.mail) = Default::default();
@@ -123,8 +123,8 @@ impl State {
         statement.holdings.take_if(|_| !self.meta.federation.asking.contains(name));
         if let Some(Holdings { guests, has_more, .. }) = &mut statement.holdings {
             guests.retain(|(loan, job)| self.may_adopt(*job, *loan));
-            *has_more = guests.len() > ADOPTED;
-            guests.truncate(ADOPTED);
+            *has_more = guests.len() > MAX_ADOPTED_LOANS;
+            guests.truncate(MAX_ADOPTED_LOANS);
         }
         let is_new = !statement.news.is_empty() || statement.holdings.is_some() || statement.life > partner.life;
         is_new.then_some(statement)
@@ -136,7 +136,7 @@ impl State {
     }
 
     /// The job that the news is about, if it can take them now.
-    pub(crate) fn is_moved_by(&self, partner: &Partner, news: &News) -> Option<JobId> {
+    pub(crate) fn is_moved_by(&self, partner: &Partner, news: &GuestStatus) -> Option<JobId> {
         let has_result = news.end.as_ref().is_some_and(|end| end.outcome.is_some());
         let any = || (has_result && planted(Bug::AnyLoanMayEndIt)).then_some(news.home_job);
         let id = self.index.loans.get(&(partner.cluster, news.loan)).copied().or_else(any)?;
@@ -168,7 +168,7 @@ impl State {
     }
 }
 
-impl Terms {
+impl JobOptions {
     /// Those that go with a job to a partner.
     pub(crate) fn of_guest(&self) -> Option<Box<Self>> {
         let Self { deadline_wall_ms, checkpoint_signal, doublings, .. } = *self;

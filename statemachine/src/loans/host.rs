@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use planted::{Bug, planted};
 
-use super::{Holdings, Intake, Ledger, Open, Statement};
+use super::{Holdings, Intake, Ledger, LedgerEntry, Statement};
 use crate::apply::restore;
-use crate::federation::PARTNERS;
+use crate::federation::MAX_PARTNERS;
 use crate::id::*;
 use crate::record::*;
 use crate::state::State;
 
 /// Wishes in one command, and loans that it files.
-const CHANGES: usize = 1_024;
+const MAX_CHANGES: usize = 1_024;
 /// About the most bytes of news in one statement, beyond the first: home makes one command of them.
-const NEWS_BYTES: usize = 128 << 10;
+const MAX_NEWS_BYTES: usize = 128 << 10;
 /// Machines that are named of an attempt that a later one has followed.
-const EARLIER_MACHINES: usize = 64;
+const MAX_EARLIER_MACHINES: usize = 64;
 
 impl State {
     /// The loans from one home that are under way, or those that are filed; oldest first.
@@ -49,7 +49,7 @@ impl State {
     pub fn intake(&self, name: &str, ledger: &Ledger) -> Option<Intake> {
         let home = self.home_in(name, ledger.life)?;
         let is_new = |loan: Token| loan > home.refused && self.guest(home.cluster, loan).is_none();
-        let is_wanted = |open: &Open| {
+        let is_wanted = |open: &LedgerEntry| {
             open.wish == Wish::Keep && open.seen.is_none() && open.loan > ledger.life && self.is_for_me(open.to_life)
         };
         let unwanted = ledger.loans.iter().filter(|open| is_new(open.loan) && !is_wanted(open));
@@ -68,8 +68,8 @@ impl State {
             let is_over = open.is_none() && loan <= ledger.upto && !ledger.is_asking;
             let wish = open.map_or(if is_over { Wish::Cancel } else { Wish::Keep }, |open| open.wish);
             match guest.last {
-                Some(_) if is_over && intake.over.len() < CHANGES => intake.over.push(loan),
-                None if wish > guest.wish && intake.wishes.len() < CHANGES => intake.wishes.push((loan, wish)),
+                Some(_) if is_over && intake.over.len() < MAX_CHANGES => intake.over.push(loan),
+                None if wish > guest.wish && intake.wishes.len() < MAX_CHANGES => intake.wishes.push((loan, wish)),
                 _ => {}
             }
         }
@@ -98,7 +98,7 @@ impl State {
             }
             news.tried.retain(|tried| tried.attempt >= open.seen.map_or(0, |seen| seen.attempts));
             bytes += size_of_news(&news);
-            if bytes > NEWS_BYTES && !statement.news.is_empty() {
+            if bytes > MAX_NEWS_BYTES && !statement.news.is_empty() {
                 break;
             }
             statement.news.push(news);
@@ -116,7 +116,7 @@ impl State {
     }
 
     /// `None`: its offer is still to come.
-    fn news_of(&self, home: &Partner, open: &Open) -> Option<News> {
+    fn news_of(&self, home: &Partner, open: &LedgerEntry) -> Option<GuestStatus> {
         let Some((_, guest)) = self.guest(home.cluster, open.loan) else {
             let why = match self.is_for_me(open.to_life) {
                 true => "it did not take the job",
@@ -124,7 +124,7 @@ impl State {
             };
             let end = Some(End { why: why.to_owned(), ..End::default() });
             let is_refused = open.loan <= home.refused || planted(Bug::UnknownIsBack) && open.wish != Wish::Keep;
-            return is_refused.then(|| News { loan: open.loan, end, ..News::default() });
+            return is_refused.then(|| GuestStatus { loan: open.loan, end, ..GuestStatus::default() });
         };
         if guest.last.is_some() {
             return guest.last.clone();
@@ -132,24 +132,24 @@ impl State {
         (Some(self.stamp_of(guest.job)) > open.seen).then(|| self.news(open.loan, guest))
     }
 
-    fn stamp_of(&self, id: JobId) -> Stamp {
-        let Some(task) = self.tasks.get(&TaskKey::only(id)).map(|task| &task.value) else { return Stamp::default() };
+    fn stamp_of(&self, id: JobId) -> GuestVersion {
+        let Some(task) = self.tasks.get(&TaskKey::only(id)).map(|task| &task.value) else { return GuestVersion::default() };
         let stage = match self.lease_of(id).and_then(|token| self.leases.get(&token)) {
             Some(lease) if lease.value.started_ms.is_some() => Stage::Running,
             Some(_) => Stage::Starting,
             None => Stage::Over,
         };
-        Stamp { attempts: task.attempt, stage, checkpoint_ms: task.checkpoint.as_ref().map_or(0, |it| it.clock_ms) }
+        GuestVersion { attempts: task.attempt, stage, checkpoint_ms: task.checkpoint.as_ref().map_or(0, |it| it.clock_ms) }
     }
 
     /// All about a guest whose job is in memory, but its end.
-    pub(crate) fn news(&self, loan: Token, guest: &Guest) -> News {
+    pub(crate) fn news(&self, loan: Token, guest: &Guest) -> GuestStatus {
         let stamp = self.stamp_of(guest.job);
-        let news = News { loan, home_job: guest.home_job, guest: guest.job, stamp, ..News::default() };
+        let news = GuestStatus { loan, home_job: guest.home_job, guest: guest.job, stamp, ..GuestStatus::default() };
         let Some(task) = self.tasks.get(&TaskKey::only(guest.job)).map(|task| &task.value) else { return news };
         let past = task.attempts.iter().map(|row| {
-            let named = if row.attempt == task.attempt { usize::MAX } else { EARLIER_MACHINES };
-            Tried {
+            let named = if row.attempt == task.attempt { usize::MAX } else { MAX_EARLIER_MACHINES };
+            RemoteAttempt {
                 attempt: row.attempt,
                 lease: row.token,
                 machines: row.nodes.iter().take(named).map(|id| (self.node_name(*id).to_owned(), Vec::new())).collect(),
@@ -165,17 +165,17 @@ impl State {
         let live = self.lease_of(guest.job).and_then(|token| {
             let lease = &self.leases.get(&token)?.value;
             let machine = |part: &Part| (self.node_name(part.node).to_owned(), part.gpu_order.clone());
-            Some(Tried {
+            Some(RemoteAttempt {
                 attempt: lease.attempt,
                 lease: token,
                 machines: lease.parts.iter().map(machine).collect(),
                 granted_ms: lease.taken_ms(),
                 started_ms: lease.began_ms(),
-                ..Tried::default()
+                ..RemoteAttempt::default()
             })
         });
         let own = task.checkpoint.as_deref().filter(|checkpoint| checkpoint.attempt > 0);
-        News {
+        GuestStatus {
             tried: past.chain(live).collect(),
             retries: task.used.retries,
             gpu_ms: task.had.gpu_ms,
@@ -196,8 +196,8 @@ impl Guest {
     }
 }
 
-fn size_of_news(news: &News) -> usize {
-    let machines = |tried: &Tried| tried.machines.iter().map(|(name, gpus)| name.len() + gpus.len() + 4).sum::<usize>();
+fn size_of_news(news: &GuestStatus) -> usize {
+    let machines = |tried: &RemoteAttempt| tried.machines.iter().map(|(name, gpus)| name.len() + gpus.len() + 4).sum::<usize>();
     let tried: usize = news.tried.iter().map(|tried| 128 + tried.text.len() + machines(tried)).sum();
     let why = news.end.as_ref().map_or(0, |end| end.why.len());
     128 + tried + why + news.checkpoint.as_ref().map_or(0, |(path, ..)| path.len())
@@ -209,5 +209,5 @@ fn partners_after(home: &Partner, ledger: &Ledger) -> Option<Vec<String>> {
     let known = home.partners.iter().filter(|_| ledger.upto == home.partners_upto);
     let names: BTreeSet<&String> = known.chain(&ledger.partners).collect();
     (!ledger.is_asking && ledger.upto >= home.partners_upto)
-        .then(|| names.into_iter().take(2 * PARTNERS).cloned().collect())
+        .then(|| names.into_iter().take(2 * MAX_PARTNERS).cloned().collect())
 }

@@ -19,22 +19,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::SubmitJob;
 use crate::id::*;
-use crate::record::{News, Origin, Stamp, Wish};
+use crate::record::{GuestStatus, Origin, GuestVersion, Wish};
 
 /// Tokens of one loan.
-pub const TOKENS: u64 = 256;
+pub const TOKENS_PER_LOAN: u64 = 256;
 /// Attempts of one guest.
-pub(crate) const ATTEMPTS: u32 = 255;
+pub(crate) const MAX_GUEST_ATTEMPTS: u32 = 255;
 /// Open loans to one partner.
-pub const LOANS: usize = 10_000;
+pub const MAX_LOANS: usize = 10_000;
 /// Offers in one ledger, and loans in one command.
-pub const OFFERS: usize = 64;
+pub const MAX_OFFERS: usize = 64;
 /// A guest that has missed its promised start by so much is called back.
-pub const LATE_MS: u64 = 10 * 60_000;
+pub const LATE_START_TIMEOUT_MS: u64 = 10 * 60_000;
 /// After so many moves a job stays where it is.
-pub const MOVES: u16 = 3;
+pub const MAX_MOVES: u16 = 3;
 /// The shortest `Abroad::return_after_ms`: its half is a lease.
-pub const RETURN_AFTER_MS: u64 = 30_000;
+pub const MIN_RETURN_TIMEOUT_MS: u64 = 30_000;
 
 /// All loans that home has open with one partner. Others up to `upto` are over, unless home asks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,17 +49,17 @@ pub struct Ledger {
     /// The longest lease of the jobs that this is about.
     pub lease_ms: u64,
     /// By id.
-    pub loans: Vec<Open>,
+    pub loans: Vec<LedgerEntry>,
     /// The oldest of them that the partner has not answered.
     pub offers: Vec<Offer>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Open {
+pub struct LedgerEntry {
     pub loan: Token,
     pub to_life: Token,
     pub wish: Wish,
-    pub seen: Option<Stamp>,
+    pub seen: Option<GuestVersion>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -97,7 +97,7 @@ pub struct Statement {
     pub to_life: Token,
     /// The partner's real time.
     pub now_ms: u64,
-    pub news: Vec<News>,
+    pub news: Vec<GuestStatus>,
     pub holdings: Option<Holdings>,
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{EndCause, TaskOutcome};
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 /// The tasks of an array, and how many of them may run at a time.
@@ -18,7 +18,7 @@ pub struct Array {
 }
 
 impl Array {
-    /// Number of tasks; at most `array::TASKS` if [`Array::wrong`] finds nothing.
+    /// Number of tasks; at most `array::MAX_TASKS` if [`Array::validation_error`] finds nothing.
     pub fn tasks(&self) -> u32 {
         u32::try_from(self.count()).unwrap_or(u32::MAX)
     }
@@ -77,27 +77,27 @@ pub struct Progress {
     /// The revision at which the array last entered the queue. Its `mod_rev` can't tell.
     pub queued: Revision,
     /// Set if its tasks wait for the tasks of the same index in other arrays.
-    pub paced: Option<Paced>,
+    pub paced: Option<DependencyProgress>,
     /// Tasks that were cancelled before they began, by number: ranges with both ends, ascending and apart.
-    #[serde(with = "Grown::<26>")]
+    #[serde(with = "Extension::<26>")]
     pub cancelled: Vec<(u32, u32)>,
     /// Tasks that have begun, and that a cancel of some tasks has not reached yet.
-    #[serde(with = "Grown::<27>")]
+    #[serde(with = "Extension::<27>")]
     pub stopping: Vec<(u32, u32)>,
     /// The users who cancelled some of its tasks, the newest last, at most 8.
-    #[serde(with = "Grown::<44>")]
+    #[serde(with = "Extension::<44>")]
     pub cancelled_by: Vec<UserId>,
     /// Tasks that have not begun and are held one by one, as in `cancelled`.
-    #[serde(with = "Grown::<85>")]
+    #[serde(with = "Extension::<85>")]
     pub held: Vec<(u32, u32)>,
     /// Tasks before `begun` that were held, and may start now.
-    #[serde(with = "Grown::<86>")]
+    #[serde(with = "Extension::<86>")]
     pub released: Vec<(u32, u32)>,
     /// Open tasks beyond the array's limit, which was lowered after they had begun.
-    #[serde(with = "Grown::<87>")]
+    #[serde(with = "Extension::<87>")]
     pub surplus: u32,
     /// Nodes on which tasks have failed since the last success there. `exclusion` has the rules.
-    #[serde(with = "Grown::<104>")]
+    #[serde(with = "Extension::<104>")]
     pub suspects: BTreeMap<NodeId, Suspect>,
 }
 
@@ -114,7 +114,7 @@ pub struct Suspect {
 
 /// How many of an array's tasks may start, as tasks of other arrays succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Paced {
+pub struct DependencyProgress {
     /// The arrays it waits for, as bits of `spec.after`; 0 = all tasks are free.
     pub parents: u64,
     /// Tasks before this number may start or were skipped, but for those that are held.

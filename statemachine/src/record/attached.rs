@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 
 /// Rarely used parts of a [`Body`](super::Body), kept apart so that most bodies stay small.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attached {
+pub struct Attachments {
     /// A script whose path on the machine replaces the first word of the command, which is its name; empty = none.
     pub script: String,
     /// What the tasks of an array are about: a line for each index from 0 on; empty = none.
@@ -26,7 +26,7 @@ pub struct Attached {
     pub once: bool,
     /// The job's processes find Slurm's variables, too.
     pub slurm: bool,
-    #[serde(with = "Grown::<91>")]
+    #[serde(with = "Extension::<91>")]
     pub mail: Mail,
 }
 
@@ -50,7 +50,7 @@ pub enum MailType {
     TimeLimit,
 }
 
-impl Attached {
+impl Attachments {
     /// Bytes of user text, which the limits count.
     pub fn size(&self) -> usize {
         let Self { script, items, json_items: _, stdout, stderr, appends: _, known_as, once: _, slurm: _, mail } = self;

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 /// A client's session. Keep-alives stay in the leader's memory; only the session's end is a command.
@@ -48,7 +48,7 @@ pub struct Request {
     /// Five-minute bucket of cluster time; the id may be forgotten `request_keep_ms` after it.
     pub bucket: u32,
     /// The clock that made the id had jumped ahead.
-    #[serde(with = "Grown::<4>")]
+    #[serde(with = "Extension::<4>")]
     pub ahead: bool,
 }
 

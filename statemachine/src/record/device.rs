@@ -62,9 +62,9 @@ impl FromIterator<(String, u64)> for Devices {
 /// Which devices of one machine are linked, by type: groups, each with a bit for each of its devices. A device is in one
 /// group at most. Devices of a type that is left out count as equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Linked(BTreeMap<String, Vec<u64>>);
+pub struct DeviceLinks(BTreeMap<String, Vec<u64>>);
 
-impl Linked {
+impl DeviceLinks {
     /// Each type with its groups.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &[u64])> {
         self.0.iter().map(|(of, groups)| (of.as_str(), groups.as_slice()))
@@ -94,7 +94,7 @@ impl Linked {
 }
 
 /// Of groups, each with its type.
-impl FromIterator<(String, u64)> for Linked {
+impl FromIterator<(String, u64)> for DeviceLinks {
     fn from_iter<T: IntoIterator<Item = (String, u64)>>(each: T) -> Self {
         let mut linked = Self::default();
         for (of, group) in each {

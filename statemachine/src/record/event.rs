@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::view::{LeaseView, TaskView};
 use super::{Holder, Node, TaskResult, UserKey, Versioned};
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 /// One change of the keyspace. `(rev, sub)` orders the events of one command.
@@ -16,7 +16,7 @@ pub struct Event {
     pub wall_ms: i64,
     pub what: Change,
     /// Create revision and version of the keys that it writes, in their order; empty: they are new.
-    #[serde(with = "Grown::<51>")]
+    #[serde(with = "Extension::<51>")]
     pub lives: Vec<(Revision, u32)>,
 }
 
@@ -34,10 +34,10 @@ pub enum Change {
     },
     /// The task may be placed from here on.
     Queued {
-        place: QueuePlace,
+        place: QueuePosition,
     },
     Dequeued {
-        place: QueuePlace,
+        place: QueuePosition,
     },
     RetrySet {
         task: TaskKey,
@@ -96,7 +96,7 @@ pub enum Change {
 
 /// The place of a task in `/queue/pending/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct QueuePlace {
+pub struct QueuePosition {
     pub tenant: TenantId,
     pub priority: i32,
     pub seq: u64,

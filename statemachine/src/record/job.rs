@@ -3,8 +3,8 @@
 use planted::{Bug, planted};
 use serde::{Deserialize, Serialize};
 
-use super::{Array, ArrayRole, Changed, Element, JobSpec, Lending, Origin, Progress, Recovered};
-use crate::encoding::grown::Grown;
+use super::{Array, ArrayRole, SpecChange, Element, JobSpec, Lending, Origin, Progress, Recovered};
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub struct Job {
     /// Reasons why the job must not start yet.
     pub holds: Holds,
     /// Fields that few jobs need.
-    pub rare: Option<Box<Rare>>,
+    pub rare: Option<Box<JobExtras>>,
     pub ended: Option<Box<JobEnd>>,
     /// The parents in `spec.after` that the job still waits for: bit n is the n-th.
     pub unmet: u64,
@@ -29,30 +29,30 @@ pub struct Job {
 
 /// Kept apart from `Job` so that a plain waiting job stays small in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rare {
+pub struct JobExtras {
     /// Set once by a cancel: no task starts any more, and a task that would return to the queue becomes CANCELLED.
     pub stop: Option<Stop>,
     /// Set if the job is an array or the task of one.
     pub role: Option<ArrayRole>,
     /// Set if the spec was changed after the submission.
-    #[serde(with = "Grown::<24>")]
-    pub changed: Option<Changed>,
+    #[serde(with = "Extension::<24>")]
+    pub changed: Option<SpecChange>,
     /// When its last hold before its first start ended; 0 = it had none.
-    #[serde(with = "Grown::<78>")]
+    #[serde(with = "Extension::<78>")]
     pub eligible_wall_ms: i64,
     /// The job does not start before this wall time, by the delays behind the starts of its parents; 0 = it has none.
-    #[serde(with = "Grown::<89>")]
+    #[serde(with = "Extension::<89>")]
     pub delayed_wall_ms: i64,
     /// If the job asks for mail at its begin: the token of its first grant, for an array of any task's.
-    #[serde(with = "Grown::<92>")]
+    #[serde(with = "Extension::<92>")]
     pub mailed_begin: Option<Token>,
     /// Set once the job was lent to a partner cluster.
-    #[serde(with = "Grown::<95>")]
+    #[serde(with = "Extension::<95>")]
     pub lending: Option<Box<Lending>>,
     /// Set if a partner cluster has lent the job to this one.
-    #[serde(with = "Grown::<96>")]
+    #[serde(with = "Extension::<96>")]
     pub origin: Option<Box<Origin>>,
-    #[serde(with = "Grown::<107>")]
+    #[serde(with = "Extension::<107>")]
     pub recovered: Option<Box<Recovered>>,
 }
 
@@ -116,13 +116,13 @@ pub struct Holds {
     /// The cluster was restored from a backup: an attempt that the backup does not know may still run.
     pub restore: bool,
     /// The job is lent to a partner cluster.
-    #[serde(with = "Grown::<97>")]
+    #[serde(with = "Extension::<97>")]
     pub away: bool,
     /// The job may run in other clusters alone.
-    #[serde(with = "Grown::<98>")]
+    #[serde(with = "Extension::<98>")]
     pub elsewhere: bool,
     /// The cluster was restored from a backup, and a partner has not yet said whether it has the job.
-    #[serde(with = "Grown::<99>")]
+    #[serde(with = "Extension::<99>")]
     pub partners: bool,
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::{Amounts, Devices, Exit};
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,21 +25,21 @@ pub struct Lease {
     /// What the lease counts against its tenants' quotas.
     pub amounts: Amounts,
     /// `Meta::paused_ms` at the grant.
-    #[serde(with = "Grown::<41>")]
+    #[serde(with = "Extension::<41>")]
     pub paused_ms: u64,
     /// Real time at which the last rank started, as the agents told it; 0 = not told.
-    #[serde(with = "Grown::<42>")]
+    #[serde(with = "Extension::<42>")]
     pub told_start_ms: u64,
     /// By the parts that are released.
-    #[serde(with = "Grown::<45>")]
+    #[serde(with = "Extension::<45>")]
     pub consumed: Consumption,
-    #[serde(with = "Grown::<65>")]
-    pub fetch: Fetch,
+    #[serde(with = "Extension::<65>")]
+    pub fetch: ImagePull,
 }
 
 /// Machines that fetch the image of the attempt's job.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fetch {
+pub struct ImagePull {
     pub nodes: BTreeSet<NodeId>,
     /// Cluster time at which the last machine had it; 0 = none has fetched one.
     pub over_ms: u64,
@@ -54,13 +54,13 @@ pub struct Consumption {
     pub cpu_ms: u64,
     /// The rank that was ended since it needed more memory than the job asked for.
     pub starved: Option<u32>,
-    #[serde(with = "Grown::<67>")]
+    #[serde(with = "Extension::<67>")]
     pub gpus: GpuUse,
     /// A rank in which a process was killed for lack of memory, whether the rank failed or not. It decides nothing.
-    #[serde(with = "Grown::<82>")]
+    #[serde(with = "Extension::<82>")]
     pub oom_killed: Option<u32>,
     /// The longest run time of a rank, by its node's monotonic clock; 0 = not reported.
-    #[serde(with = "Grown::<103>")]
+    #[serde(with = "Extension::<103>")]
     pub run_ms: u64,
 }
 
@@ -153,7 +153,7 @@ pub struct Verdict {
     pub for_turn: bool,
     pub text: String,
     /// Another attempt would end the same way, so there is none.
-    #[serde(with = "Grown::<12>")]
+    #[serde(with = "Extension::<12>")]
     pub in_vain: bool,
 }
 
@@ -211,7 +211,7 @@ pub struct Part {
     pub state: PartState,
     pub exits: Vec<RankExit>,
     /// All ranks of the part share them.
-    #[serde(with = "Grown::<58>")]
+    #[serde(with = "Extension::<58>")]
     pub devices: Devices,
 }
 
@@ -245,7 +245,7 @@ pub struct RankExit {
     pub exit: Exit,
     pub cause: ExitCause,
     /// Real time at which the process ended; 0 = it was told at once.
-    #[serde(with = "Grown::<30>")]
+    #[serde(with = "Extension::<30>")]
     pub ended_ms: u64,
 }
 
@@ -265,7 +265,7 @@ pub enum ExitCause {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// One part per machine; its resources are free already, or held by leases that drain.
-    pub parts: Vec<PlacePart>,
+    pub parts: Vec<PlacementPart>,
     /// The leases that end to make room.
     pub victims: Vec<Token>,
     /// The sum of the parts.
@@ -275,13 +275,13 @@ pub struct Claim {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PlacePart {
+pub struct PlacementPart {
     pub node: NodeId,
     pub epoch: u64,
     /// Slots in rank order.
     pub gpu_order: Vec<u8>,
     pub cores_by_numa: Vec<u16>,
     pub mem_mib: u64,
-    #[serde(with = "Grown::<59>")]
+    #[serde(with = "Extension::<59>")]
     pub devices: Devices,
 }

@@ -51,7 +51,7 @@ pub struct Account {
 
 /// What attempts used. Times are sums over their GPUs, or cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Spent {
+pub struct ResourceTime {
     /// From the grant to the end of the last process.
     pub held_ms: u64,
     /// Of that, the time of attempts whose agents told how busy the GPUs were.
@@ -80,7 +80,7 @@ pub struct Waits {
 
 /// What a tenant is promised: this share of its jobs starts within this time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Promise {
+pub struct WaitObjective {
     /// One of `WAIT_BOUNDS_MS`; 0 = nothing is promised.
     pub within_ms: u64,
     /// In parts per million.
@@ -97,7 +97,7 @@ pub struct Totals {
     pub attempts: BTreeMap<VerdictKind, u64>,
     pub waits: Waits,
     /// By GPU type. Here an attempt holds its GPUs until they are free again.
-    pub gpus: BTreeMap<String, Spent>,
+    pub gpus: BTreeMap<String, ResourceTime>,
 }
 
 fn add_each<const N: usize>(sums: &mut [u64; N], more: &[u64; N]) {
@@ -109,7 +109,7 @@ pub trait Sum: Clone + Default {
     fn add(&mut self, more: &Self);
 }
 
-impl Sum for Spent {
+impl Sum for ResourceTime {
     fn add(&mut self, more: &Self) {
         self.held_ms = self.held_ms.saturating_add(more.held_ms);
         self.measured_ms = self.measured_ms.saturating_add(more.measured_ms);
@@ -128,7 +128,7 @@ impl Sum for Waits {
     }
 }
 
-impl Spent {
+impl ResourceTime {
     /// No part is more than its whole.
     pub fn adds_up(&self) -> bool {
         self.busy_ms <= self.measured_ms && self.measured_ms <= self.held_ms && self.lost_ms <= self.held_ms

@@ -9,7 +9,7 @@ use crate::id::*;
 
 /// The clusters that a job may run in, its own among them. The default is any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Abroad {
+pub struct FederationPolicy {
     /// Only these, by name; empty = any.
     pub clusters: BTreeSet<String>,
     /// Only those of this region; empty = any.
@@ -22,7 +22,7 @@ pub struct Abroad {
     pub return_after_ms: u64,
 }
 
-impl Abroad {
+impl FederationPolicy {
     pub fn names(&self, cluster: &str) -> bool {
         self.clusters.is_empty() || self.clusters.contains(cluster)
     }
@@ -68,11 +68,11 @@ pub struct Loan {
     /// A user has sent the job back to the queue.
     pub is_recalled: bool,
     /// How far the guest has come; `None` = the partner has not answered the offer.
-    pub seen: Option<Stamp>,
+    pub seen: Option<GuestVersion>,
     /// The guest's id in the partner; 0 before that answer.
     pub guest: JobId,
     /// The attempt that has machines, in home's real time.
-    pub live: Option<Tried>,
+    pub live: Option<RemoteAttempt>,
     /// What the job was charged for the guest so far.
     pub retries: u16,
     pub gpu_ms: u64,
@@ -92,7 +92,7 @@ impl Loan {
 
 /// Grows with each change of a guest that its home is told of.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Stamp {
+pub struct GuestVersion {
     pub attempts: u32,
     pub stage: Stage,
     /// The partner's real time of the newest checkpoint.
@@ -111,7 +111,7 @@ pub enum Stage {
 
 /// An attempt of a guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tried {
+pub struct RemoteAttempt {
     /// Counted within the loan, from 1.
     pub attempt: u32,
     /// Its lease in the partner.
@@ -130,7 +130,7 @@ pub struct Tried {
 
 /// Where in a partner an attempt ran.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Stay {
+pub struct GuestLocation {
     pub cluster: String,
     pub guest: JobId,
     pub lease: Token,
@@ -175,7 +175,7 @@ pub struct Guest {
     /// Why it has to go, beyond `Wish::Keep`.
     pub why: String,
     /// Set when its job has ended.
-    pub last: Option<News>,
+    pub last: Option<GuestStatus>,
     /// Cluster time of its last change.
     pub at_ms: u64,
 }
@@ -193,13 +193,13 @@ pub enum Wish {
 
 /// What a partner tells of a guest, in its own real time.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct News {
+pub struct GuestStatus {
     pub loan: Token,
     pub home_job: JobId,
     pub guest: JobId,
-    pub stamp: Stamp,
+    pub stamp: GuestVersion,
     /// Oldest first.
-    pub tried: Vec<Tried>,
+    pub tried: Vec<RemoteAttempt>,
     pub retries: u16,
     pub gpu_ms: u64,
     /// Its path and step, and the attempt that recorded it.
@@ -222,7 +222,7 @@ pub struct End {
 
 impl JobSpec {
     /// `None`: the job stays in its own cluster.
-    pub fn abroad(&self) -> Option<&Abroad> {
+    pub fn abroad(&self) -> Option<&FederationPolicy> {
         self.terms.as_ref()?.abroad.as_deref()
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Federation, Invitation, License, Partition, Reconciliation};
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 use crate::id::*;
-use crate::settings::{FORMER_LEASE_MS, LEASE_MS, Settings, UNLIMITED_LEASE_MS};
+use crate::settings::{LEVEL_1_LEASE_TTL_MS, DEFAULT_LEASE_TTL_MS, Settings, UNLIMITED_LEASE_TTL_MS};
 
 /// Position in the replicated log. The leader's id is part of it, as several leaders may share a term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -55,52 +55,52 @@ pub struct Meta {
     /// Cluster time of the last restore from a backup.
     pub restored_ms: Option<u64>,
     /// By how much wall clocks are ahead of cluster time, jumps left out; 0 = not known yet.
-    #[serde(with = "Grown::<5>")]
+    #[serde(with = "Extension::<5>")]
     pub wall_ahead_ms: i64,
     /// Forgotten request ids of clocks that had jumped ahead. Kept apart, so that they don't move the horizon ahead of
     /// true time.
-    #[serde(with = "Grown::<6>")]
+    #[serde(with = "Extension::<6>")]
     pub leaps: Vec<Leap>,
-    #[serde(with = "Grown::<25>")]
+    #[serde(with = "Extension::<25>")]
     pub invitations: Vec<Invitation>,
     /// For how long cluster time has stood still in all, by wall clocks: each time from the last entry of one leader to
     /// the beginning of the next.
-    #[serde(with = "Grown::<39>")]
+    #[serde(with = "Extension::<39>")]
     pub paused_ms: u64,
     /// A new leader has begun, and none of its entries has told the time yet.
-    #[serde(with = "Grown::<40>")]
+    #[serde(with = "Extension::<40>")]
     pub resumes: bool,
     /// By name.
-    #[serde(with = "Grown::<62>")]
+    #[serde(with = "Extension::<62>")]
     pub licenses: BTreeMap<String, License>,
     /// By name.
-    #[serde(with = "Grown::<74>")]
+    #[serde(with = "Extension::<74>")]
     pub partitions: BTreeMap<String, Partition>,
     /// The collector has the traces of the jobs that ended up to this revision.
-    #[serde(with = "Grown::<81>")]
+    #[serde(with = "Extension::<81>")]
     pub traced_rev: Revision,
-    #[serde(with = "Grown::<93>")]
+    #[serde(with = "Extension::<93>")]
     pub federation: Federation,
-    #[serde(with = "Grown::<106>")]
+    #[serde(with = "Extension::<106>")]
     pub reconciliation: Option<Reconciliation>,
 }
 
 impl Meta {
     pub fn allows_lease(&self, ttl_ms: u64) -> bool {
-        let is_unlimited = ttl_ms == UNLIMITED_LEASE_MS && self.level >= 3;
+        let is_unlimited = ttl_ms == UNLIMITED_LEASE_TTL_MS && self.level >= 3;
         is_unlimited || (self.settings.lease_ttl_min_ms..=self.settings.lease_ttl_max_ms).contains(&ttl_ms)
     }
 
     /// The lease as partners get it, and as it limits the kill grace.
     pub(crate) fn finite_lease_ms(&self, ttl_ms: u64) -> u64 {
-        if ttl_ms == UNLIMITED_LEASE_MS { self.settings.lease_ttl_max_ms } else { ttl_ms }
+        if ttl_ms == UNLIMITED_LEASE_TTL_MS { self.settings.lease_ttl_max_ms } else { ttl_ms }
     }
 
     /// Default lease of jobs, in ms.
     pub fn lease_ms(&self) -> u64 {
         match self.settings.planning.lease_ms {
-            _ if self.level < 2 => FORMER_LEASE_MS,
-            0 => LEASE_MS,
+            _ if self.level < 2 => LEVEL_1_LEASE_TTL_MS,
+            0 => DEFAULT_LEASE_TTL_MS,
             site_ms => site_ms,
         }
     }

@@ -49,7 +49,7 @@ pub use person::*;
 pub use reconciliation::*;
 pub use reservation::*;
 use serde::{Deserialize, Serialize};
-pub use spec::{Body, Changed, JobSpec};
+pub use spec::{Body, SpecChange, JobSpec};
 pub use task::*;
 pub use tenant::*;
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Devices, Linked};
-use crate::encoding::grown::Grown;
+use super::{Devices, DeviceLinks};
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 /// What registration and health reports change about a machine. Grants rewrite `Alloc` only, which is smaller.
@@ -36,24 +36,24 @@ pub struct Node {
     pub registered_clock_ms: u64,
     /// For want of which the agent has refused jobs since it registered: accounts of users by their names, and things as
     /// the agent calls them.
-    #[serde(with = "Grown::<31>")]
+    #[serde(with = "Extension::<31>")]
     pub lacks: BTreeSet<String>,
     /// The key of the machine that may speak for this node.
-    #[serde(with = "Grown::<34>")]
+    #[serde(with = "Extension::<34>")]
     pub key: MachineKey,
     /// What holds jobs to their memory, cores and devices there, in the words of its agent; empty = not told.
-    #[serde(with = "Grown::<50>")]
+    #[serde(with = "Extension::<50>")]
     pub enforced: BTreeMap<String, String>,
     /// GPUs that an operator took out of service, and why. It outlasts boots, and the absence of the GPU.
-    #[serde(with = "Grown::<52>")]
+    #[serde(with = "Extension::<52>")]
     pub withheld: BTreeMap<GpuUuid, String>,
     /// Its devices beside the GPUs.
-    #[serde(with = "Grown::<55>")]
+    #[serde(with = "Extension::<55>")]
     pub devices: Devices,
     /// Which of these are linked.
-    #[serde(with = "Grown::<83>")]
-    pub linked: Linked,
-    #[serde(with = "Grown::<105>")]
+    #[serde(with = "Extension::<83>")]
+    pub linked: DeviceLinks,
+    #[serde(with = "Extension::<105>")]
     pub probation: Probation,
 }
 
@@ -119,7 +119,7 @@ pub enum NodeAdmin {
         /// already.
         evict_ms: Option<u64>,
         /// Cluster time at which the node takes work again by itself; 0 = only when an operator resumes it.
-        #[serde(with = "Grown::<3>")]
+        #[serde(with = "Extension::<3>")]
         back_ms: u64,
     },
 }
@@ -183,7 +183,7 @@ pub struct Alloc {
     pub leases: Vec<Token>,
     /// Attempts that run here without a live lease; their slots stay taken until the agent has killed them.
     pub orphans: Vec<Orphan>,
-    #[serde(with = "Grown::<56>")]
+    #[serde(with = "Extension::<56>")]
     pub devices_free: Devices,
 }
 
@@ -192,7 +192,7 @@ pub struct Orphan {
     pub token: Token,
     pub job: JobId,
     pub gpus: u128,
-    #[serde(with = "Grown::<57>")]
+    #[serde(with = "Extension::<57>")]
     pub devices: Devices,
 }
 

@@ -43,7 +43,7 @@ pub struct Partner {
     pub key: PairKey,
     /// What the admin typed to join it, such as the address of a load balancer; empty if this cluster invited it.
     pub given: Vec<String>,
-    pub place: Whereabouts,
+    pub place: PartnerEndpoints,
     /// How its jobs run here; `None` = none does.
     pub hosting: Option<Hosting>,
     /// Nothing new is lent either way, and it is removed once no loan is open.
@@ -59,7 +59,7 @@ pub struct Partner {
 }
 
 impl Partner {
-    pub fn new(cluster: [u8; 16], key: PairKey, given: Vec<String>, place: Whereabouts) -> Self {
+    pub fn new(cluster: [u8; 16], key: PairKey, given: Vec<String>, place: PartnerEndpoints) -> Self {
         let (life, refused, partners, partners_upto) = Default::default();
         Self { cluster, key, given, place, hosting: None, is_leaving: false, life, refused, partners, partners_upto }
     }
@@ -83,7 +83,7 @@ pub struct Hosting {
 
 /// Where a partner is, as it tells itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Whereabouts {
+pub struct PartnerEndpoints {
     /// Of its replicas, for clients.
     pub addresses: Vec<String>,
     /// The fingerprint of its CA; empty if it is an open cluster.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Body, Job, Task, TaskOutcome, Versioned};
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 /// Outcomes of 256 consecutive jobs: tells whether a job succeeded, and in which bucket its history row is, without a
@@ -15,13 +15,13 @@ pub struct Ended {
     /// (job id modulo 256) -> (outcome, bucket), for jobs that left memory.
     pub jobs: BTreeMap<u8, (TaskOutcome, u32)>,
     /// By the first id modulo 256, for arrays that left memory. The last of them may reach into later chunks.
-    #[serde(with = "Grown::<101>")]
-    pub unbegun: BTreeMap<u8, Unbegun>,
+    #[serde(with = "Extension::<101>")]
+    pub unbegun: BTreeMap<u8, UnstartedTasks>,
 }
 
 /// Tasks of an array with consecutive ids, which ended before they became jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unbegun {
+pub struct UnstartedTasks {
     pub tasks: u32,
     pub outcome: TaskOutcome,
     /// Of the array's history row.
@@ -38,10 +38,10 @@ pub struct Bucket {
     pub highest_job: JobId,
     pub newest_wall_ms: i64,
     /// Cluster time at which the oldest of its jobs was submitted; 0 = not known.
-    #[serde(with = "Grown::<13>")]
+    #[serde(with = "Extension::<13>")]
     pub oldest_ms: u64,
     /// Wall time at which the first of its jobs ended; 0 = not known.
-    #[serde(with = "Grown::<72>")]
+    #[serde(with = "Extension::<72>")]
     pub first_end_ms: i64,
 }
 

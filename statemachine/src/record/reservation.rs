@@ -11,7 +11,7 @@ use crate::id::*;
 pub struct Reservation {
     /// A slug, unique among reservations that have not ended.
     pub name: String,
-    pub whom: Whom,
+    pub whom: ReservationPurpose,
     /// Fixed when the reservation is made; never empty.
     pub nodes: BTreeSet<NodeId>,
     pub start_wall_ms: i64,
@@ -28,7 +28,7 @@ pub struct Reservation {
 
 /// What a reservation is for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Whom {
+pub enum ReservationPurpose {
     /// No job may use the machines.
     Maintenance,
     /// Jobs that name the reservation and belong to one of these tenants (or to a tenant below) or users. Both empty =

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 
 /// The run times of one user's jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Runs {
+pub struct RuntimeHistory {
     /// In ms, newest first, at most `REMEMBERED`.
     pub last_ms: Vec<u64>,
     /// The same by time limit in ms (0 = none), at most `LIMITS`.
-    pub by_limit: BTreeMap<u64, OfLimit>,
+    pub by_limit: BTreeMap<u64, RuntimesForLimit>,
     /// Number of ended jobs counted here.
     pub learned: u64,
     /// Cluster time of the newest of them.
@@ -18,8 +18,8 @@ pub struct Runs {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OfLimit {
+pub struct RuntimesForLimit {
     pub last_ms: Vec<u64>,
-    /// `Runs::learned` at the newest of them.
+    /// `RuntimeHistory::learned` at the newest of them.
     pub at: u64,
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 
 use super::Counts;
-use crate::encoding::grown::Grown;
+use crate::encoding::grown::Extension;
 
 /// A machine must pass all conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -17,16 +17,16 @@ pub struct Selector {
     pub without: BTreeSet<String>,
     /// No machine that lacks this account, the job's user's: `lacks` sets it once such a machine is known. Empty =
     /// no condition.
-    #[serde(with = "Grown::<32>")]
+    #[serde(with = "Extension::<32>")]
     pub account: String,
     /// Devices that each machine gives to the job, whose processes there share them. No machine that has fewer.
-    #[serde(with = "Grown::<53>")]
+    #[serde(with = "Extension::<53>")]
     pub devices: Counts,
     /// Only machines that run containers, for a job with an image.
-    #[serde(with = "Grown::<63>")]
+    #[serde(with = "Extension::<63>")]
     pub containers: bool,
     /// No machine that lacks one of these, as it or another one told: `lacks` adds them.
-    #[serde(with = "Grown::<73>")]
+    #[serde(with = "Extension::<73>")]
     pub things: BTreeSet<String>,
 }
 

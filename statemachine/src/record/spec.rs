@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::selector::Selector;
 use super::topology::Topology;
-use super::{Abroad, Array, Attached, Counts, Job};
-use crate::encoding::grown::Grown;
+use super::{FederationPolicy, Array, Attachments, Counts, Job};
+use crate::encoding::grown::Extension;
 use crate::id::{GpuTypeId, JobId, Revision};
 
 /// The small part of a submission, which `apply` and the planner read. The rest is in `Body`.
@@ -27,12 +27,12 @@ pub struct JobSpec {
     pub retry: Retry,
     pub labels: BTreeMap<String, String>,
     /// Fields that few jobs need.
-    pub terms: Option<Box<Terms>>,
+    pub terms: Option<Box<JobOptions>>,
 }
 
 /// Rarely used fields, kept apart so that a plain waiting job stays small in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct JobOptions {
     /// The job does not start before this wall time; 0 = at once.
     pub begin_wall_ms: i64,
     /// The job ends by this wall time, or is cancelled instead of started; 0 = none.
@@ -50,23 +50,23 @@ pub struct Terms {
     pub array: Option<Array>,
     /// For an open shape: if there is room, an attempt gets the shape's GPUs doubled up to this many times.
     pub doublings: u8,
-    /// Order among jobs of the same priority: lower goes first, at most `NICE_MOST` away from 0.
-    #[serde(with = "Grown::<1>")]
+    /// Order among jobs of the same priority: lower goes first, at most `MAX_NICE` away from 0.
+    #[serde(with = "Extension::<1>")]
     pub nice: i16,
     /// Licenses of the cluster that each attempt holds.
-    #[serde(with = "Grown::<54>")]
+    #[serde(with = "Extension::<54>")]
     pub licenses: Counts,
     /// The job that this one runs again, whole or in part; 0 = none.
-    #[serde(with = "Grown::<71>")]
+    #[serde(with = "Extension::<71>")]
     pub again_of: JobId,
     /// The clusters that the job may run in; `None` = its own alone.
-    #[serde(with = "Grown::<94>")]
-    pub abroad: Option<Box<Abroad>>,
+    #[serde(with = "Extension::<94>")]
+    pub abroad: Option<Box<FederationPolicy>>,
 }
 
 /// The last change of a job's spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
+pub struct SpecChange {
     pub rev: Revision,
     /// Number of changes so far.
     pub times: u32,
@@ -76,13 +76,13 @@ pub struct Changed {
 
 impl Job {
     /// The last change of the job's spec, if there was one.
-    pub fn changed(&self) -> Option<Changed> {
+    pub fn changed(&self) -> Option<SpecChange> {
         self.rare.as_ref()?.changed
     }
 }
 
 /// The highest `nice`, and its opposite the lowest.
-pub const NICE_MOST: i16 = 10_000;
+pub const MAX_NICE: i16 = 10_000;
 /// Longest time limit of an attempt: ten years.
 pub(crate) const MAX_LIMIT_MS: u64 = 10 * 365 * 24 * 3_600_000;
 
@@ -171,7 +171,7 @@ impl JobSpec {
 
     /// The spec of an array's task: the array's, without what only concerns the whole.
     pub(crate) fn of_element(&self) -> Self {
-        let terms = self.terms.as_ref().map(|terms| Terms {
+        let terms = self.terms.as_ref().map(|terms| JobOptions {
             begin_wall_ms: 0,
             after: Vec::new(),
             array: None,
@@ -182,7 +182,7 @@ impl JobSpec {
             abroad: terms.abroad.clone(),
             ..**terms
         });
-        let terms = terms.filter(|terms| *terms != Terms::default()).map(Box::new);
+        let terms = terms.filter(|terms| *terms != JobOptions::default()).map(Box::new);
         Self {
             terms,
             name: self.name.clone(),
@@ -289,27 +289,27 @@ pub struct Body {
     pub cwd: String,
     /// Inode of `cwd` on the machine of the submission. Where no machine has this directory, a rank starts in the
     /// attempt's own one. 0 = no such check: if `cwd` can't be entered, the job does not start.
-    #[serde(with = "Grown::<7>")]
+    #[serde(with = "Extension::<7>")]
     pub cwd_inode: u64,
     /// Rank 0 reads the standard input of the submitting command.
-    #[serde(with = "Grown::<8>")]
+    #[serde(with = "Extension::<8>")]
     pub input: bool,
     /// CUDA_VISIBLE_DEVICES has indexes of the devices that a rank can open, instead of UUIDs.
-    #[serde(with = "Grown::<9>")]
+    #[serde(with = "Extension::<9>")]
     pub gpu_indexes: bool,
     /// Leaves out RANK, LOCAL_RANK and the other variables that tell a framework that each rank was launched
     /// separately.
-    #[serde(with = "Grown::<10>")]
+    #[serde(with = "Extension::<10>")]
     pub no_rank_variables: bool,
-    #[serde(with = "Grown::<64>")]
+    #[serde(with = "Extension::<64>")]
     pub container: Container,
     /// What few jobs have.
-    #[serde(with = "Grown::<66>")]
-    pub attached: Option<Box<Attached>>,
+    #[serde(with = "Extension::<66>")]
+    pub attached: Option<Box<Attachments>>,
     /// Rank 0 has a terminal.
-    #[serde(with = "Grown::<68>")]
+    #[serde(with = "Extension::<68>")]
     pub terminal: bool,
-    #[serde(with = "Grown::<69>")]
+    #[serde(with = "Extension::<69>")]
     pub warning: Warning,
 }
 

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Consumption, Stay, TaskOutcome, VerdictKind, Versioned};
-use crate::encoding::grown::Grown;
+use super::{Consumption, GuestLocation, TaskOutcome, VerdictKind, Versioned};
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 /// A task's record. It exists from the time the task first leaves PENDING until its job leaves memory.
@@ -14,7 +14,7 @@ pub struct Task {
     pub phase: Phase,
     /// Attempts granted so far; the n-th attempt has number n.
     pub attempt: u32,
-    pub used: Used,
+    pub used: AttemptCounts,
     /// Excused attempts since the last one that was not excused; at the limit the job is put on hold.
     pub excused_in_row: u16,
     /// Nodes that the next attempt avoids if it can, newest last, at most 8.
@@ -29,7 +29,7 @@ pub struct Task {
     pub displaced: u16,
     /// The newest checkpoint that an attempt recorded.
     pub checkpoint: Option<Box<Checkpoint>>,
-    pub had: Had,
+    pub had: TimeSliceUsage,
 }
 
 impl Task {
@@ -47,7 +47,7 @@ impl Task {
 /// A checkpoint from which a later attempt can resume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
-    /// As the job named it, at most `CHECKPOINT_BYTES`; opaque here.
+    /// As the job named it, at most `MAX_CHECKPOINT_PATH_BYTES`; opaque here.
     pub path: String,
     /// The attempt that recorded it.
     pub attempt: u32,
@@ -67,7 +67,7 @@ pub enum Phase {
 
 /// Attempts by what ended them; only `retries` counts against `Retry::max`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Used {
+pub struct AttemptCounts {
     pub retries: u16,
     pub lost: u16,
     pub launch: u16,
@@ -75,11 +75,11 @@ pub struct Used {
     pub preempted: u16,
     pub timeout: u16,
     /// Refused by a machine that lacks what the job needs, such as its user's account. These count against no limit.
-    #[serde(with = "Grown::<33>")]
+    #[serde(with = "Extension::<33>")]
     pub refused: u32,
 }
 
-impl Used {
+impl AttemptCounts {
     /// Attempts that ended by no fault of the job.
     pub fn excused(&self) -> u16 {
         self.lost.saturating_add(self.launch).saturating_add(self.gpu_fault)
@@ -88,7 +88,7 @@ impl Used {
 
 /// What a task has had so far, for its turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Had {
+pub struct TimeSliceUsage {
     /// GPU time and run time of the attempts that ended.
     pub gpu_ms: u64,
     pub run_ms: u64,
@@ -116,11 +116,11 @@ pub struct AttemptRow {
     pub preemptor: Option<JobId>,
     /// For PREEMPTED: GPU-milliseconds of work since the attempt's newest checkpoint, or since its start.
     pub lost_gpu_ms: u64,
-    #[serde(with = "Grown::<46>")]
+    #[serde(with = "Extension::<46>")]
     pub consumed: Consumption,
     /// Set if it ran in a partner cluster; `nodes` is empty then.
-    #[serde(with = "Grown::<100>")]
-    pub stay: Option<Box<Stay>>,
+    #[serde(with = "Extension::<100>")]
+    pub stay: Option<Box<GuestLocation>>,
 }
 
 impl AttemptRow {

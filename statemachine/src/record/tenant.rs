@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::Promise;
-use crate::encoding::grown::Grown;
+use super::WaitObjective;
+use crate::encoding::grown::Extension;
 use crate::id::*;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,21 +46,21 @@ pub struct Policy {
     pub max_limit_ms: u64,
     /// Waiting jobs; 0 = no limit.
     pub max_pending: u64,
-    /// Waiting jobs of one user; 0 = no limit, absent = `account::USER_PENDING`.
-    #[serde(with = "Grown::<14>")]
+    /// Waiting jobs of one user; 0 = no limit, absent = `account::DEFAULT_MAX_PENDING_PER_USER`.
+    #[serde(with = "Extension::<14>")]
     pub max_pending_per_user: Option<u64>,
     /// Priority class of jobs that name none; empty = the parent's, or the cluster's.
-    #[serde(with = "Grown::<16>")]
+    #[serde(with = "Extension::<16>")]
     pub default_class: String,
     /// People who may change the jobs of this tenant and of those below it, in a secure cluster.
-    #[serde(with = "Grown::<28>")]
+    #[serde(with = "Extension::<28>")]
     pub owners: Vec<String>,
     /// People who may submit to this tenant and to those below it, beside its owners, in a secure cluster; empty = all.
-    #[serde(with = "Grown::<37>")]
+    #[serde(with = "Extension::<37>")]
     pub members: Vec<String>,
     /// How soon the jobs of this tenant and of those below it are to start. It is measured, and changes no order.
-    #[serde(with = "Grown::<75>")]
-    pub promise: Promise,
+    #[serde(with = "Extension::<75>")]
+    pub promise: WaitObjective,
 }
 
 impl Default for Policy {
@@ -77,7 +77,7 @@ impl Default for Policy {
             default_class: String::new(),
             owners: Vec::new(),
             members: Vec::new(),
-            promise: Promise::default(),
+            promise: WaitObjective::default(),
         }
     }
 }

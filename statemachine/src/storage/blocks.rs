@@ -14,19 +14,19 @@ use std::path::{Path, PathBuf};
 use sha2::{Digest, Sha256};
 
 use super::codec::Tag;
-use super::error::{At, StorageError};
+use super::error::{ErrorContext, StorageError};
 use super::pages::{RowReader, put_row};
 
 const MAGIC: &[u8; 8] = b"ARESSNP1";
-const BLOCK: usize = 64 << 10;
-/// A block exceeds [`BLOCK`] by at most one row.
-const BLOCK_LIMIT: usize = BLOCK + super::codec::RECORD_LIMIT + 1_024;
+const BLOCK_BYTES: usize = 64 << 10;
+/// A block exceeds [`BLOCK_BYTES`] by at most one row.
+const MAX_BLOCK_BYTES: usize = BLOCK_BYTES + super::codec::MAX_RECORD_BYTES + 1_024;
 const TRAILER: u32 = 1 << 31;
 const TRAILER_LEN: usize = 24;
 
 /// Size and hash of a finished file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Written {
+pub(crate) struct FileDigest {
     pub size: u64,
     pub sha256: [u8; 32],
 }
@@ -55,11 +55,11 @@ impl BlockWriter {
         // The tag is stored as the first byte of the key.
         put_row(&mut self.block, &[&[tag as u8], key].concat(), canonical);
         self.rows += 1;
-        if self.block.len() >= BLOCK { self.end_block() } else { Ok(()) }
+        if self.block.len() >= BLOCK_BYTES { self.end_block() } else { Ok(()) }
     }
 
     /// Writes the trailer and syncs the file.
-    pub fn finish(mut self, check: u128) -> Result<Written, StorageError> {
+    pub fn finish(mut self, check: u128) -> Result<FileDigest, StorageError> {
         if !self.block.is_empty() {
             self.end_block()?;
         }
@@ -67,7 +67,7 @@ impl BlockWriter {
         self.put_framed(TRAILER | TRAILER_LEN as u32, &trailer)?;
         let file = self.file.into_inner().map_err(|err| err.into_error()).at(&self.path, "write")?;
         file.sync_all().at(&self.path, "sync")?;
-        Ok(Written { size: self.size, sha256: self.sha.finalize().into() })
+        Ok(FileDigest { size: self.size, sha256: self.sha.finalize().into() })
     }
 
     fn end_block(&mut self) -> Result<(), StorageError> {
@@ -116,7 +116,7 @@ pub(crate) fn read_rows(path: &Path, each: EachRow) -> Result<u128, StorageError
         let length = u32::from_le_bytes(frame[..4].try_into().expect("4 bytes"));
         let stored = u32::from_le_bytes(frame[4..].try_into().expect("4 bytes"));
         let size = (length & !TRAILER) as usize;
-        if size > BLOCK_LIMIT {
+        if size > MAX_BLOCK_BYTES {
             return Err(StorageError::damaged(path, "read", format!("block at offset {at} claims {size} bytes")));
         }
         block.resize(size, 0);
@@ -168,14 +168,14 @@ fn read_exactly(file: &mut impl Read, path: &Path, offset: &mut u64, into: &mut 
 }
 
 /// Size and SHA-256 of a file on disk.
-pub(crate) fn weigh_file(path: &Path) -> Result<Written, StorageError> {
+pub(crate) fn digest_file(path: &Path) -> Result<FileDigest, StorageError> {
     let mut file = File::open(path).at(path, "open")?;
     let mut sha = Sha256::new();
     let mut buffer = vec![0u8; 256 << 10];
     let mut size = 0u64;
     loop {
         match file.read(&mut buffer).at(path, "read")? {
-            0 => return Ok(Written { size, sha256: sha.finalize().into() }),
+            0 => return Ok(FileDigest { size, sha256: sha.finalize().into() }),
             len => {
                 sha.update(&buffer[..len]);
                 size += len as u64;

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use crate::command::{Cmd, Command, Entry};
 use crate::encoding::grown::{self, Tail};
-pub use crate::encoding::{CODEC, CodecError, RECORD_LIMIT};
+pub use crate::encoding::{CODEC, CodecError, MAX_RECORD_BYTES};
 use crate::encoding::{LEVEL, put, take};
 use crate::id::*;
 use crate::record::{Account, NameKey, Period};
@@ -28,10 +28,10 @@ pub const SCHEMA: u16 = 1;
 
 /// Largest encoded entry, in bytes. The proposer packs at most 2 MiB; plans and registrations have lower bounds of their
 /// own.
-pub const ENTRY_LIMIT: usize = 4 << 20;
+pub const MAX_ENTRY_BYTES: usize = 4 << 20;
 
 /// Most commands of an entry, far above what the proposer packs. One of three bytes takes a hundred in memory.
-const COMMANDS_LIMIT: u64 = 1 << 18;
+const MAX_ENTRY_COMMANDS: u64 = 1 << 18;
 
 const ENTRY_HEAD: usize = 3;
 const VALUE_HEAD: usize = ENTRY_HEAD + 16;
@@ -127,8 +127,8 @@ impl EncodedCmd {
 
 /// Writes the same bytes as [`encode_entry`] for an entry of this head and these commands.
 pub fn encode_entry_of(head: &EntryHead, cmds: &[EncodedCmd]) -> Vec<u8> {
-    const HEAD_AT_MOST: usize = 64;
-    let mut out = Vec::with_capacity(HEAD_AT_MOST + cmds.iter().map(EncodedCmd::len).sum::<usize>());
+    const MAX_HEAD_BYTES: usize = 64;
+    let mut out = Vec::with_capacity(MAX_HEAD_BYTES + cmds.iter().map(EncodedCmd::len).sum::<usize>());
     put_head(cmds.iter().map(|cmd| cmd.needs().1).max().unwrap_or(SCHEMA), &mut out);
     // bincode writes a struct as its fields in a row, and a list as its length (u64) and its items.
     put(head, &mut out);
@@ -143,19 +143,19 @@ pub fn encode_entry_of(head: &EntryHead, cmds: &[EncodedCmd]) -> Vec<u8> {
 }
 
 /// An entry that is ready to be applied.
-pub struct Logged {
+pub struct DecodedEntry {
     pub(crate) entry: Entry,
     /// For each command that has a request id, the [`digest`] of its body.
     pub(crate) digests: Vec<Option<u128>>,
 }
 
-impl Logged {
+impl DecodedEntry {
     pub fn entry(&self) -> &Entry {
         &self.entry
     }
 }
 
-impl From<Entry> for Logged {
+impl From<Entry> for DecodedEntry {
     fn from(entry: Entry) -> Self {
         let digests = entry.cmds.iter().map(|cmd| cmd.request.map(|_| digest(&cmd.body))).collect();
         Self { entry, digests }
@@ -176,14 +176,14 @@ pub fn decode_entry(bytes: &[u8]) -> Result<Entry, CodecError> {
 
 /// Reads what [`encode_entry`] wrote. Memory use is at most a small multiple of the bytes' length, even for hostile
 /// bytes. A command's body and its tail are its canonical bytes, so its digest needs no new encoding.
-pub fn read_entry(bytes: &[u8]) -> Result<Logged, CodecError> {
-    if bytes.len() > ENTRY_LIMIT {
-        return Err(CodecError::Long { len: bytes.len(), limit: ENTRY_LIMIT });
+pub fn read_entry(bytes: &[u8]) -> Result<DecodedEntry, CodecError> {
+    if bytes.len() > MAX_ENTRY_BYTES {
+        return Err(CodecError::Long { len: bytes.len(), limit: MAX_ENTRY_BYTES });
     }
     let (schema, mut rest) = after_head(bytes, ENTRY_HEAD)?;
     let ((head, count), _) = next::<(EntryHead, u64)>(&mut rest)?;
-    if count > COMMANDS_LIMIT {
-        return Err(CodecError::Payload(format!("it has {count} commands, the limit is {COMMANDS_LIMIT}")));
+    if count > MAX_ENTRY_COMMANDS {
+        return Err(CodecError::Payload(format!("it has {count} commands, the limit is {MAX_ENTRY_COMMANDS}")));
     }
     // A submission, the command that comes in numbers, has more bytes than this.
     let likely = (count as usize).min(rest.len() / 128);
@@ -208,7 +208,7 @@ pub fn read_entry(bytes: &[u8]) -> Result<Logged, CodecError> {
     }
     let digests = cmds.iter().zip(&bodies).map(|(cmd, body)| cmd.request.map(|_| xxh3_128(body))).collect();
     let EntryHead { level, clock_ms, wall_ms, salt } = head;
-    Ok(Logged { entry: Entry { level, clock_ms, wall_ms, salt, cmds }, digests })
+    Ok(DecodedEntry { entry: Entry { level, clock_ms, wall_ms, salt, cmds }, digests })
 }
 
 /// Takes a value of an entry off the front of `rest`. Also returns its bytes.
@@ -341,8 +341,8 @@ pub fn canonical<T: Serialize>(value: &T, out: &mut Vec<u8>) {
 
 /// Reads a record from its canonical bytes; all bytes must be used.
 pub fn decode_record<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
-    if bytes.len() > RECORD_LIMIT {
-        return Err(CodecError::Long { len: bytes.len(), limit: RECORD_LIMIT });
+    if bytes.len() > MAX_RECORD_BYTES {
+        return Err(CodecError::Long { len: bytes.len(), limit: MAX_RECORD_BYTES });
     }
     let (value, used) = take::<T>(bytes)?;
     match &bytes[used..] {
@@ -541,8 +541,8 @@ mod tests {
         let newer = LEVEL + 1;
         let of_newer = [&[CODEC][..], &newer.to_le_bytes(), &bytes[3..]].concat();
         assert_eq!(decode_entry(&of_newer), Err(CodecError::Schema(newer)));
-        let long = CodecError::Long { len: ENTRY_LIMIT + 1, limit: ENTRY_LIMIT };
-        assert_eq!(decode_entry(&vec![1; ENTRY_LIMIT + 1]), Err(long));
+        let long = CodecError::Long { len: MAX_ENTRY_BYTES + 1, limit: MAX_ENTRY_BYTES };
+        assert_eq!(decode_entry(&vec![1; MAX_ENTRY_BYTES + 1]), Err(long));
     }
 
     /// Names and bytes of the entries whose format is frozen.
@@ -565,7 +565,7 @@ mod tests {
         assert!(with_tail > 10 && entry.cmds.len() - with_tail > 100, "{with_tail} of {}", entry.cmds.len());
         let read = read_entry(&encode_entry(&entry)).expect("it decodes");
         assert_eq!(read.entry, entry);
-        assert_eq!(read.digests, Logged::from(entry).digests);
+        assert_eq!(read.digests, DecodedEntry::from(entry).digests);
     }
 
     #[test]

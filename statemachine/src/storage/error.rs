@@ -26,7 +26,8 @@ pub enum Cause {
     /// Contents that differ from what was written, or that belong elsewhere.
     #[error("{0}")]
     Damaged(String),
-    /// Rows of finished jobs that can't be read. Snapshots or other replicas may have copies (`StateImage::mend_history`).
+    /// Rows of finished jobs that can't be read. Snapshots or other replicas may have copies
+    /// (`StateImage::repair_history`).
     #[error(transparent)]
     History(Box<DamagedHistory>),
     /// The image holds entries that the log has lost, although the log must be synced before the image.
@@ -60,13 +61,13 @@ pub struct DamagedHistory {
 impl StorageError {
     /// Whether the system is at fault (a full disk, a limit of the process, denied access, a server that does not answer),
     /// which says nothing about the files.
-    pub fn is_of_the_system(&self) -> bool {
+    pub fn is_system_error(&self) -> bool {
         let Cause::Io(error) = &self.cause else { return false };
         if error.to_string().contains(LOCKED) {
             return false;
         }
         match errno(error) {
-            Some(errno) => !TELL_OF_FILES.contains(&errno),
+            Some(errno) => !FILE_DAMAGE_ERRORS.contains(&errno),
             None => {
                 let is_shut =
                     |kind| matches!(kind, io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem);
@@ -77,7 +78,7 @@ impl StorageError {
     }
 
     /// Whether the disk failed, to read or to write.
-    pub(super) fn is_of_the_disk(&self) -> bool {
+    pub(super) fn is_disk_error(&self) -> bool {
         matches!(&self.cause, Cause::Io(error) if errno(error) == Some(Errno::IO))
     }
 
@@ -106,7 +107,7 @@ impl StorageError {
 pub(super) const LOCKED: &str = "could not acquire lock";
 
 /// What the system says of files that are damaged, missing or something else. Its other errors may pass.
-const TELL_OF_FILES: [Errno; 10] = [
+const FILE_DAMAGE_ERRORS: [Errno; 10] = [
     Errno::IO,
     Errno::NODATA,
     Errno::ILSEQ,
@@ -121,21 +122,21 @@ const TELL_OF_FILES: [Errno; 10] = [
 
 /// The system's code of an error. sled passes on copies that have it in their text alone.
 fn errno(error: &io::Error) -> Option<Errno> {
-    Errno::from_io_error(error).or_else(|| Errno::from_io_error(&told_in(&error.to_string())?))
+    Errno::from_io_error(error).or_else(|| Errno::from_io_error(&parse_os_error(&error.to_string())?))
 }
 
 /// The error of the system that a text shows, as `Os { code: 27, kind: ...`.
-pub(super) fn told_in(text: &str) -> Option<io::Error> {
+pub(super) fn parse_os_error(text: &str) -> Option<io::Error> {
     let (code, _) = text.split_once("Os { code: ")?.1.split_once(',')?;
     code.parse().ok().map(io::Error::from_raw_os_error)
 }
 
 /// Adds file and operation to an error.
-pub(crate) trait At<T> {
+pub(crate) trait ErrorContext<T> {
     fn at(self, file: &Path, operation: &'static str) -> Result<T, StorageError>;
 }
 
-impl<T, E: Into<Cause>> At<T> for Result<T, E> {
+impl<T, E: Into<Cause>> ErrorContext<T> for Result<T, E> {
     fn at(self, file: &Path, operation: &'static str) -> Result<T, StorageError> {
         self.map_err(|err| StorageError { file: file.into(), operation, cause: err.into() })
     }
@@ -166,20 +167,20 @@ mod tests {
             E::STALE,
         ];
         for (errno, is_own) in
-            own.map(|errno| (errno, true)).into_iter().chain(TELL_OF_FILES.map(|errno| (errno, false)))
+            own.map(|errno| (errno, true)).into_iter().chain(FILE_DAMAGE_ERRORS.map(|errno| (errno, false)))
         {
             let error = sled::Error::Io(io::Error::from_raw_os_error(errno.raw_os_error()));
             // sled keeps the first error of a store, and answers every later call with a copy.
             for error in [error.clone(), error] {
-                assert_eq!(failed(error).is_of_the_system(), is_own, "{errno:?}");
+                assert_eq!(failed(error).is_system_error(), is_own, "{errno:?}");
             }
         }
         for kind in [io::ErrorKind::OutOfMemory, io::ErrorKind::FileTooLarge, io::ErrorKind::StorageFull] {
-            assert!(failed(sled::Error::Io(kind.into())).is_of_the_system(), "{kind}");
+            assert!(failed(sled::Error::Io(kind.into())).is_system_error(), "{kind}");
         }
-        assert!(!failed(sled::Error::Io(io::ErrorKind::UnexpectedEof.into())).is_of_the_system(), "it was cut");
+        assert!(!failed(sled::Error::Io(io::ErrorKind::UnexpectedEof.into())).is_system_error(), "it was cut");
         let locked = io::Error::other(format!("{LOCKED} on \"db\": Os {{ code: 11, kind: WouldBlock }}"));
-        assert!(!failed(sled::Error::Io(locked)).is_of_the_system(), "another image is made");
-        assert!(!failed(sled::Error::ReportableBug("Os { code: 27, kind".into())).is_of_the_system());
+        assert!(!failed(sled::Error::Io(locked)).is_system_error(), "another image is made");
+        assert!(!failed(sled::Error::ReportableBug("Os { code: 27, kind".into())).is_system_error());
     }
 }

@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 
 use super::codec::{self, EncodedRow, StoredKey, Tag};
-use super::error::{At, StorageError};
-use super::pages::{Filler, PAGE, RowReader};
+use super::error::{ErrorContext, StorageError};
+use super::pages::{PageBuilder, PAGE_BYTES, RowReader};
 use super::store::{Batch, Store};
 use crate::event::Event;
 use crate::id::Revision;
@@ -21,7 +21,7 @@ pub(super) struct EventKey {
 }
 
 impl EventKey {
-    pub fn of(event: &Event) -> Self {
+    pub fn from_event(event: &Event) -> Self {
         Self { rev: event.rev, sub: event.sub }
     }
 }
@@ -57,19 +57,19 @@ impl EventPages {
     /// Makes the stored events equal to the ring of a cut.
     pub fn put(&mut self, ring: &Ring<Event>, batch: &mut Batch) {
         self.drop_run_past(ring, batch);
-        let newest = ring.back().map(EventKey::of);
+        let newest = ring.back().map(EventKey::from_event);
         if newest <= self.last {
             return;
         }
         // A small last page is written anew together with the new events, so that small cuts don't leave many small
         // pages.
-        let reopened = self.pages.pop_back_if(|page| page.bytes < PAGE / 2);
+        let reopened = self.pages.pop_back_if(|page| page.bytes < PAGE_BYTES / 2);
         if let Some(page) = &reopened {
             batch.remove(Tag::Event, &page.first.bytes(), page.chunks);
         }
         let last = self.last;
         let unstored = |event: &Event| {
-            let key = EventKey::of(event);
+            let key = EventKey::from_event(event);
             reopened.as_ref().is_some_and(|page| key >= page.first) || Some(key) > last
         };
         self.append(ring.iter_from(ring.partition_point(|event| !unstored(event))), batch);
@@ -77,7 +77,7 @@ impl EventPages {
     }
 
     fn drop_run_past(&mut self, ring: &Ring<Event>, batch: &mut Batch) {
-        let first = ring.front().map(EventKey::of);
+        let first = ring.front().map(EventKey::from_event);
         while let Some(oldest) = self.pages.front() {
             let runs_to_ring = match (self.pages.get(1), first) {
                 (Some(next), Some(first)) => next.first > first,
@@ -98,10 +98,10 @@ impl EventPages {
             let first = EventKey::take(&bound).expect("the key of an event, encoded below");
             self.pages.push_back(Page { first, bytes: page.len(), chunks });
         };
-        let mut filler = Filler::default();
+        let mut filler = PageBuilder::default();
         let mut encoded = EncodedRow::default();
         for event in events {
-            encoded.set(Tag::Event, &EventKey::of(event), event);
+            encoded.set(Tag::Event, &EventKey::from_event(event), event);
             filler.push(encoded.key(), encoded.canonical(), &mut emit);
         }
         filler.finish(&mut emit);
@@ -120,7 +120,7 @@ impl EventPages {
             self.pages.push_back(Page { first, bytes: payload.len(), chunks });
             Ok(true)
         })?;
-        self.last = events.last().map(EventKey::of);
+        self.last = events.last().map(EventKey::from_event);
         Ok(events)
     }
 }

@@ -16,7 +16,7 @@ use super::history::HistoryKey;
 use super::image::Head;
 use crate::command::*;
 use crate::record::*;
-use crate::runs::{OfLimit, Runs};
+use crate::runs::{RuntimesForLimit, RuntimeHistory};
 use crate::settings::{OrderBy, Planning, Settings};
 use crate::spec::Warning;
 use crate::*;
@@ -96,7 +96,7 @@ fn records_are_encoded_as_they_were() {
     let parts = Recovered::Parts([(NodeId(4), (300, commands::past_part()))].into());
     for (name, recovered) in [("job.parts", parts), ("job.deferred", Recovered::Result(result(TaskOutcome::Succeeded)))]
     {
-        let rare = Some(Rare { recovered: Some(recovered.into()), ..Rare::default() }.into());
+        let rare = Some(JobExtras { recovered: Some(recovered.into()), ..JobExtras::default() }.into());
         golden.record(name, &versioned(Job { rare, ..job() }));
     }
     golden.record("meta.paused", &Meta { level: 2, paused_ms: 70_000, resumes: true, ..meta() });
@@ -106,7 +106,7 @@ fn records_are_encoded_as_they_were() {
     golden.record("job.plain", &versioned(Job { spec: plain.clone(), rare: None, ..job() }));
     golden.record("job.of_array", &versioned(Job { spec: plain, rare: Some(rare(of_array)), ..job() }));
     let mut changed = job();
-    changed.rare.get_or_insert_default().changed = Some(Changed { rev: Revision(301), times: 2, former_limit_ms: 300 });
+    changed.rare.get_or_insert_default().changed = Some(SpecChange { rev: Revision(301), times: 2, former_limit_ms: 300 });
     golden.record("job.changed", &versioned(changed));
     let mut kept_out = job();
     kept_out.spec.shape.machines.get_or_insert_default().account = "ann".into();
@@ -154,7 +154,7 @@ fn records_are_encoded_as_they_were() {
     golden.record("lease.oom_killed", &versioned(killed));
     let measured = Lease { consumed: Consumption { run_ms: 70_000, ..consumed }, ..lease(LeasePhase::Running) };
     golden.record("lease.run_ms", &versioned(measured));
-    let fetch = Fetch { nodes: [NodeId(4), NodeId(300)].into(), over_ms: 70_000 };
+    let fetch = ImagePull { nodes: [NodeId(4), NodeId(300)].into(), over_ms: 70_000 };
     golden.record("lease.fetch", &versioned(Lease { fetch, ..lease(LeasePhase::Prepare) }));
     let mut starved = task(Phase::Ended { outcome: TaskOutcome::Failed });
     starved.attempts = [AttemptRow { consumed, ..attempt(VerdictKind::Failed) }].into();
@@ -213,7 +213,7 @@ fn records_are_encoded_as_they_were() {
     golden.record("tenant.of_members", &of_users);
     let tenants = vec![TenantId(1), TenantId(300)];
     golden.record("priority", &Priority { value: -7, tenants, preempts: true, preemptible: false });
-    let part = PlacePart {
+    let part = PlacementPart {
         node: NodeId(1),
         epoch: 2,
         gpu_order: vec![3],
@@ -232,12 +232,12 @@ fn records_are_encoded_as_they_were() {
         reason: "r".into(),
         begun,
     };
-    golden.record("reservation_maintenance", &window(Whom::Maintenance, None));
-    let whom = Whom::Jobs { tenants: vec![TenantId(1)], users: vec![UserId(300)] };
+    golden.record("reservation_maintenance", &window(ReservationPurpose::Maintenance, None));
+    let whom = ReservationPurpose::Jobs { tenants: vec![TenantId(1)], users: vec![UserId(300)] };
     golden.record("reservation_jobs", &window(whom, Some(Token(9))));
     let by_limit =
-        [(0, OfLimit { last_ms: vec![7], at: 300 }), (3_600_000, OfLimit { last_ms: vec![1 << 40, 8], at: 299 })];
-    golden.record("runs", &Runs { last_ms: vec![7, 1 << 40, 8], by_limit: by_limit.into(), learned: 300, clock_ms: 9 });
+        [(0, RuntimesForLimit { last_ms: vec![7], at: 300 }), (3_600_000, RuntimesForLimit { last_ms: vec![1 << 40, 8], at: 299 })];
+    golden.record("runs", &RuntimeHistory { last_ms: vec![7, 1 << 40, 8], by_limit: by_limit.into(), learned: 300, clock_ms: 9 });
     golden.record("queue", &Queue { name: "q".into(), tenant: TenantId(1) });
     let session = Session { owner: "o".into(), ttl_ms: 1, opened_clock_ms: 2, locks: vec!["l".into()] };
     golden.record("session", &session);
@@ -257,7 +257,7 @@ fn records_are_encoded_as_they_were() {
     golden.record("request.ahead", &Request { body: 1 << 99, reply: StoredReply::Done, bucket: 4, ahead: true });
     let jobs = OUTCOMES.iter().zip(250u8..).map(|(out, job)| (job, (*out, 9))).collect();
     golden.record("ended", &Ended { jobs, ..Ended::default() });
-    let unbegun = [(250, Unbegun { tasks: 70_000, outcome: TaskOutcome::Skipped, bucket: 9 })].into();
+    let unbegun = [(250, UnstartedTasks { tasks: 70_000, outcome: TaskOutcome::Skipped, bucket: 9 })].into();
     golden.record("ended.unbegun", &Ended { unbegun, ..Ended::default() });
     golden.record(
         "bucket",
@@ -452,15 +452,15 @@ fn log_entries_are_encoded_as_they_were() {
         ("register_node.key", keyed.collect()),
         ("register_node.enforced", limited.collect()),
         ("submit_job.attached", commands().into_iter().filter_map(with_attached).collect()),
-        ("devices", devices::told()),
-        ("devices.linked", devices::told_linked()),
-        ("partners", partners::told()),
+        ("devices", devices::sample_commands()),
+        ("devices.linked", devices::linked_registration()),
+        ("partners", partners::sample_commands()),
         ("loans", partners::loans()),
-        ("updates", updates::told()),
+        ("updates", updates::reorder()),
         ("update_job.array_limit", updates::array_limit()),
         ("update_job.needs", updates::needs()),
         ("submit_job.mail", commands().into_iter().filter_map(updates::with_mail).collect()),
-        ("accounts", accounts::told()),
+        ("accounts", accounts::sample_commands()),
         ("register_node.began_ms", dated.collect()),
     ] {
         let entry = Entry { level: 2, clock_ms: 1, wall_ms: 2, salt: 3, cmds };

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::codec::{self, StoredKey, Tag};
-use super::error::{At, Cause, DamagedHistory, StorageError};
+use super::error::{ErrorContext, Cause, DamagedHistory, StorageError};
 use super::image::StateImage;
 use super::pages::{RowReader, put_row};
 use super::store::Batch;
@@ -19,7 +19,7 @@ use crate::record::{Body, Bucket, HistoryRow};
 use crate::state::State;
 
 /// Job ids that share a value.
-pub(super) const GROUP: u64 = 64;
+pub(super) const GROUP_SIZE: u64 = 64;
 
 /// Called with key and canonical bytes of each history row.
 pub(super) type EachHistoryRow<'a> = &'a mut dyn FnMut(HistoryKey, &[u8]) -> Result<(), StorageError>;
@@ -58,16 +58,16 @@ impl Window {
 }
 
 impl HistoryKey {
-    pub fn of(row: &HistoryRow) -> Self {
+    pub fn from_row(row: &HistoryRow) -> Self {
         Self { bucket: row.bucket, job: row.id }
     }
 }
 
 /// The hash and size of a row, which it adds to `Bucket::sum` and `Bucket::bytes`.
-pub fn weigh(row: &HistoryRow) -> (u128, u64) {
+pub fn hash_and_size(row: &HistoryRow) -> (u128, u64) {
     let mut bytes = Vec::with_capacity(512);
     codec::canonical(row, &mut bytes);
-    (codec::hash_row(Tag::History, &HistoryKey::of(row).bytes(), &bytes), bytes.len() as u64)
+    (codec::hash_row(Tag::History, &HistoryKey::from_row(row).bytes(), &bytes), bytes.len() as u64)
 }
 
 /// Adds archived rows to a batch.
@@ -77,7 +77,7 @@ pub(super) fn put<'a>(rows: impl Iterator<Item = &'a Arc<HistoryRow>>, index: u6
     for row in rows {
         bytes.clear();
         codec::canonical(row.as_ref(), &mut bytes);
-        put_row(groups.entry((row.bucket, row.id.0 / GROUP)).or_default(), &HistoryKey::of(row).bytes(), &bytes);
+        put_row(groups.entry((row.bucket, row.id.0 / GROUP_SIZE)).or_default(), &HistoryKey::from_row(row).bytes(), &bytes);
     }
     for ((bucket, group), payload) in groups {
         batch.put(Tag::History, &[group_key(bucket, group), index.to_be_bytes().to_vec()].concat(), &payload);
@@ -86,7 +86,7 @@ pub(super) fn put<'a>(rows: impl Iterator<Item = &'a Arc<HistoryRow>>, index: u6
 
 /// The stored rows of one group of job ids.
 pub(super) struct Group {
-    /// Job id / [`GROUP`].
+    /// Job id / [`GROUP_SIZE`].
     pub number: u64,
     /// Keys of the group's values, with the number of their chunks; 0 if the value can't be read.
     pub values: Vec<(Vec<u8>, u16)>,
@@ -124,7 +124,7 @@ impl StateImage {
         let bucket = state.ended_job(job).map(|(_, bucket)| bucket).filter(|bucket| state.buckets.contains(bucket));
         let Some(bucket) = bucket else { return Ok(None) };
         let (mut found, mut damage) = (None, None);
-        self.store.scan_past_damage(Tag::History, &group_key(bucket, job.0 / GROUP), &mut |key, read| {
+        self.store.scan_past_damage(Tag::History, &group_key(bucket, job.0 / GROUP_SIZE), &mut |key, read| {
             // Another value of the group may hold the job.
             match self.rows_under(key, read) {
                 Ok(rows) => found = rows.into_iter().find(|row| row.id == job),
@@ -174,13 +174,13 @@ impl StateImage {
         let before = before.map_or(behind, |before| before.min(behind));
         let mut rows: BTreeMap<HistoryKey, Arc<HistoryRow>> = BTreeMap::new();
         let fits = |row: &HistoryRow| {
-            HistoryKey::of(row) < before && row.bucket >= first && state.buckets.contains(&row.bucket)
+            HistoryKey::from_row(row) < before && row.bucket >= first && state.buckets.contains(&row.bucket)
         };
-        rows.extend(state.archived.values().filter(|row| fits(row)).map(|row| (HistoryKey::of(row), row.clone())));
+        rows.extend(state.archived.values().filter(|row| fits(row)).map(|row| (HistoryKey::from_row(row), row.clone())));
 
         let mut read = 0;
         let mut last_group = Vec::new();
-        let below = group_key(before.bucket, (before.job.0 / GROUP).saturating_add(1));
+        let below = group_key(before.bucket, (before.job.0 / GROUP_SIZE).saturating_add(1));
         self.store.scan_down(Tag::History, &below, &mut |key, value| {
             let group = key.get(..12).unwrap_or_default();
             if read >= limit && group != last_group {
@@ -196,7 +196,7 @@ impl StateImage {
             }
             for row in self.rows_under(key, value)?.into_iter().filter(|row| fits(row)) {
                 read += 1;
-                rows.entry(HistoryKey::of(&row)).or_insert_with(|| Arc::new(row));
+                rows.entry(HistoryKey::from_row(&row)).or_insert_with(|| Arc::new(row));
             }
             Ok(true)
         })?;
@@ -246,11 +246,11 @@ impl StateImage {
     /// Stores rows in a new image, given as (key, canonical bytes), all of one bucket and in order of their ids.
     pub(super) fn put_history(&self, rows: &[(HistoryKey, Vec<u8>)], index: u64) -> Result<(), StorageError> {
         let mut batch = Batch::default();
-        for group in rows.chunk_by(|left, right| left.0.job.0 / GROUP == right.0.job.0 / GROUP) {
+        for group in rows.chunk_by(|left, right| left.0.job.0 / GROUP_SIZE == right.0.job.0 / GROUP_SIZE) {
             let mut payload = Vec::new();
             group.iter().for_each(|(key, bytes)| put_row(&mut payload, &key.bytes(), bytes));
             let first = group[0].0;
-            let key = [group_key(first.bucket, first.job.0 / GROUP), index.to_be_bytes().to_vec()].concat();
+            let key = [group_key(first.bucket, first.job.0 / GROUP_SIZE), index.to_be_bytes().to_vec()].concat();
             batch.put(Tag::History, &key, &payload);
         }
         self.store.apply(batch)
@@ -273,8 +273,8 @@ impl StateImage {
     fn damage_under(&self, key: &[u8], error: StorageError) -> StorageError {
         match (bucket_of(key), group_of(key)) {
             (Some(bucket), Some(group)) if !matches!(error.cause, Cause::Io(_)) => {
-                let first = group * GROUP;
-                self.damaged_history(bucket, first..=first + (GROUP - 1), error.cause.to_string())
+                let first = group * GROUP_SIZE;
+                self.damaged_history(bucket, first..=first + (GROUP_SIZE - 1), error.cause.to_string())
             }
             _ => error,
         }

@@ -13,9 +13,9 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use super::codec::{self, CodecError, Tag};
-use super::error::{At, Cause, StorageError};
+use super::error::{ErrorContext, Cause, StorageError};
 use super::events::EventPages;
-use super::pages::{Filler, PAGE, Pages, RowReader, Run};
+use super::pages::{PageBuilder, PAGE_BYTES, Pages, RowReader, Run};
 use super::rows::{self, Rows};
 use super::store::{Batch, Store};
 use crate::id::JobId;
@@ -24,18 +24,18 @@ use crate::state::State;
 
 /// If more records than this have changed since the last cut, the caller refuses new commands (IMAGE_BEHIND) until a
 /// cut is written: the records, and the versions that they replaced, stay in memory until then.
-pub const BEHIND_RECORDS: usize = 262_144;
+pub const MAX_UNFLUSHED_RECORDS: usize = 262_144;
 /// The same limit in bytes of entries applied since the last cut.
-pub const BEHIND_BYTES: usize = 256 << 20;
+pub const MAX_UNFLUSHED_BYTES: usize = 256 << 20;
 /// A cut is due once about this many records have changed (syncs of the log wait while the disk takes a cut), ...
-pub const CUT_RECORDS: usize = 8_192;
+pub const FLUSH_THRESHOLD_RECORDS: usize = 8_192;
 /// ... or once the oldest change is this old, in ms. Cuts don't overlap, so they grow with the load, and a record that
 /// changes twice between them is written once.
-pub const CUT_MS: u64 = 1_000;
+pub const FLUSH_INTERVAL_MS: u64 = 1_000;
 
 /// A state to be written, with the keys changed since the previous cut. Cloning is O(1).
 #[derive(Clone)]
-pub struct Cut {
+pub struct FlushBatch {
     state: State,
 }
 
@@ -64,28 +64,28 @@ pub(crate) struct Head {
 
 impl State {
     /// Records changed since the last cut, including archived rows.
-    pub fn uncut(&self) -> usize {
+    pub fn unflushed(&self) -> usize {
         rows::all(self).iter().map(|(_, table)| table.uncut()).sum::<usize>() + self.archived.len()
     }
 
     /// Takes a cut in O(1); later changes belong to the next one. Archived rows stay readable in this state until
-    /// [`State::cut_written`].
-    pub fn cut(&mut self) -> Cut {
+    /// [`State::finish_flush`].
+    pub fn begin_flush(&mut self) -> FlushBatch {
         let state = self.clone();
         for (_, table) in rows::all_mut(self) {
             table.forget_uncut();
         }
-        Cut { state }
+        FlushBatch { state }
     }
 
     /// Takes back a cut that could not be written: its changes are part of the next one.
-    pub fn take_back(&mut self, cut: &Cut) {
+    pub fn abort_flush(&mut self, cut: &FlushBatch) {
         rows::unmark_cut(self, &cut.state);
     }
 
     /// Takes over the hashes of a written cut, and drops the archived rows that it holds, as the image now serves them. Must be
     /// called before the next cut. Neither the digest nor a command's answer depends on archived rows.
-    pub fn cut_written(&mut self, persisted: &Persisted) {
+    pub fn finish_flush(&mut self, persisted: &Persisted) {
         self.take_digest(&persisted.state);
         for job in persisted.state.archived.keys() {
             self.archived.remove(job);
@@ -93,13 +93,13 @@ impl State {
     }
 }
 
-impl Cut {
+impl FlushBatch {
     pub fn applied(&self) -> LogPosition {
         self.state.meta.applied
     }
 
     pub fn records(&self) -> usize {
-        self.state.uncut()
+        self.state.unflushed()
     }
 }
 
@@ -154,11 +154,11 @@ impl StateImage {
     /// Writes a cut and makes it durable, as a whole or not at all. After an error the image must not be written again.
     /// If the disk was full ([`StorageError::is_full`]), the owner may take the cut back and continue with
     /// `storage::reopen`.
-    pub fn write(&self, cut: Cut) -> Result<Persisted, StorageError> {
+    pub fn write(&self, cut: FlushBatch) -> Result<Persisted, StorageError> {
         let mut state = cut.state;
         let mut written = self.written.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let mut batch = Batch::default();
-        let records = state.uncut();
+        let records = state.unflushed();
 
         for (number, (tag, table)) in rows::all(&state).into_iter().enumerate() {
             put_changed(&mut written.pages[number], tag, table, &mut batch).at(self.dir(), "encode a cut for")?;
@@ -175,7 +175,7 @@ impl StateImage {
 
         written.archived = state.archived.clone();
         // A bucket may also have come and gone since the last cut.
-        let buckets = state.buckets.changed_since_cut().copied().chain(state.archived.values().map(|row| row.bucket));
+        let buckets = state.buckets.changed_since_flush().copied().chain(state.archived.values().map(|row| row.bucket));
         written.dropped.extend(buckets.filter(|bucket| !state.buckets.contains(bucket)));
         self.delete_dropped(&mut written)?;
         Ok(Persisted { applied: head.meta.applied, digest: head.digest, records, values, bytes, state })
@@ -204,7 +204,7 @@ impl StateImage {
         const BATCH: usize = 8 << 20;
         let mut batch = Batch::default();
         let mut result = Ok(());
-        let mut filler = Filler::default();
+        let mut filler = PageBuilder::default();
         let mut emit = |bound: Vec<u8>, page: &[u8]| {
             put_page(pages, &mut batch, tag, bound, page);
             if batch.bytes > BATCH && result.is_ok() {
@@ -290,9 +290,9 @@ fn put_changed(pages: &mut Pages, tag: Tag, table: &dyn Rows, batch: &mut Batch)
 }
 
 fn put_run(pages: &mut Pages, run: Run, tag: Tag, table: &dyn Rows, batch: &mut Batch) -> Result<(), CodecError> {
-    let mut filler = Filler::default();
+    let mut filler = PageBuilder::default();
     // The old pages go first: a new one may have the same bound.
-    let mut rewrite = |run: &Run, pages: &mut Pages, filler: &mut Filler| {
+    let mut rewrite = |run: &Run, pages: &mut Pages, filler: &mut PageBuilder| {
         pages.remove(run).into_iter().for_each(|(bound, chunks)| batch.remove(tag, &bound, chunks));
         table.encode_range(tag, run.from.as_deref(), run.to.as_deref(), &mut |key, bytes| {
             filler.push(key, bytes, &mut |bound, page| put_page(pages, batch, tag, bound, page));
@@ -300,7 +300,7 @@ fn put_run(pages: &mut Pages, run: Run, tag: Tag, table: &dyn Rows, batch: &mut 
     };
     rewrite(&run, pages, &mut filler)?;
     // A small rest after removals joins the next page.
-    if let Some(next) = run.to.filter(|_| (1..PAGE / 4).contains(&filler.waiting())) {
+    if let Some(next) = run.to.filter(|_| (1..PAGE_BYTES / 4).contains(&filler.waiting())) {
         let to = pages.after(&next);
         rewrite(&Run { from: Some(next), to }, pages, &mut filler)?;
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use super::codec::{self, StoredKey, Tag};
 use super::error::StorageError;
-use super::history::{GROUP, HistoryKey, group_key, weigh};
+use super::history::{GROUP_SIZE, HistoryKey, group_key, hash_and_size};
 use super::image::StateImage;
 use super::pages::put_row;
 use super::recovery::snapshots_dir;
@@ -68,22 +68,22 @@ impl StateImage {
 
     /// Rewrites the damaged groups of a bucket, with `copies` for the unreadable rows, and makes them durable. Refused,
     /// with nothing changed, if rows and copies together don't match the bucket in `state`. Blocks cuts meanwhile.
-    pub fn mend_history(&self, state: &State, bucket: u32, copies: &Copies) -> Result<(), StorageError> {
+    pub fn repair_history(&self, state: &State, bucket: u32, copies: &Copies) -> Result<(), StorageError> {
         let Some(sums) = state.buckets.get(&bucket) else { return Ok(()) };
         let _no_cut = self.written.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         let _history_stays = self.history.read().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let mut mended = Mended { state, bucket, rows: 0, sum: 0, batch: Batch::default() };
+        let mut mended = BucketRepair { state, bucket, rows: 0, sum: 0, batch: Batch::default() };
         for row in state.archived.values().filter(|row| row.bucket == bucket) {
             mended.rows += 1;
-            mended.sum = mended.sum.wrapping_add(weigh(row).0);
+            mended.sum = mended.sum.wrapping_add(hash_and_size(row).0);
         }
         let mut copies = copies.clone();
         self.groups(bucket, &mut |mut group| {
             let whole = group.damage.is_none();
             let known = group.rows.len();
-            let first = JobId(group.number * GROUP);
+            let first = JobId(group.number * GROUP_SIZE);
             let of_group: Vec<JobId> =
-                copies.range(first..).map(|(job, _)| *job).take_while(|job| job.0 / GROUP == group.number).collect();
+                copies.range(first..).map(|(job, _)| *job).take_while(|job| job.0 / GROUP_SIZE == group.number).collect();
             for job in of_group {
                 let bytes = copies.remove(&job).unwrap_or_default();
                 group.rows.entry(HistoryKey { bucket, job }).or_insert(bytes);
@@ -100,7 +100,7 @@ impl StateImage {
         // The rest belongs to groups without any stored value.
         let mut lost: BTreeMap<u64, BTreeMap<HistoryKey, Vec<u8>>> = BTreeMap::new();
         for (job, bytes) in copies {
-            lost.entry(job.0 / GROUP).or_default().insert(HistoryKey { bucket, job }, bytes);
+            lost.entry(job.0 / GROUP_SIZE).or_default().insert(HistoryKey { bucket, job }, bytes);
         }
         for (number, rows) in &lost {
             mended.count(rows);
@@ -116,7 +116,7 @@ impl StateImage {
 }
 
 /// A bucket being restored.
-struct Mended<'a> {
+struct BucketRepair<'a> {
     state: &'a State,
     bucket: u32,
     /// Must equal the bucket's numbers in the state.
@@ -125,7 +125,7 @@ struct Mended<'a> {
     batch: Batch,
 }
 
-impl Mended<'_> {
+impl BucketRepair<'_> {
     /// Adds up the rows that the state expects in the image.
     fn count(&mut self, rows: &BTreeMap<HistoryKey, Vec<u8>>) {
         for (key, bytes) in rows {

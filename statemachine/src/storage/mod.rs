@@ -21,9 +21,9 @@ mod store;
 
 pub use codec::CodecError;
 pub use error::{Cause, StorageError};
-pub use history::{HistoryKey, Window, weigh};
-pub use image::{BEHIND_BYTES, BEHIND_RECORDS, CUT_MS, CUT_RECORDS, Cut, Persisted, StateImage};
+pub use history::{HistoryKey, Window, hash_and_size};
+pub use image::{MAX_UNFLUSHED_BYTES, MAX_UNFLUSHED_RECORDS, FLUSH_INTERVAL_MS, FLUSH_THRESHOLD_RECORDS, FlushBatch, Persisted, StateImage};
 pub use mend::{Copies, canonical_row, copies_in_snapshots};
 pub use recovery::{LogBounds, Recovered, Source, install, open, reopen, set_snapshots_aside, snapshots_dir};
-pub use renewal::{NewLife, renew, within_minute};
+pub use renewal::{RestoreOptions, restore_backup, within_minute};
 pub use snapshot::{Incoming, Snapshot, SnapshotId};

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 /// Bytes of a full page: small, so that one changed row costs little, but large enough that sled's cost per key hardly
 /// matters. sled also rewrites whole leaves of 16 values now and then.
-pub(crate) const PAGE: usize = 16 << 10;
+pub(crate) const PAGE_BYTES: usize = 16 << 10;
 
 // --------------------------------------------------------------------------------------------------------- the format
 
@@ -140,22 +140,22 @@ impl Pages {
 
 // --------------------------------------------------------------------------------------------------------- the filler
 
-/// Cuts a stream of rows into pages of about [`PAGE`] bytes. No page is smaller than half of that, unless it is the
-/// only one.
+/// Cuts a stream of rows into pages of about [`PAGE_BYTES`] bytes. No page is smaller than half of that, unless it is
+/// the only one.
 #[derive(Default)]
-pub(crate) struct Filler {
+pub(crate) struct PageBuilder {
     bytes: Vec<u8>,
     /// Start of each buffered row.
     rows: Vec<usize>,
 }
 
-impl Filler {
+impl PageBuilder {
     /// Adds a row; calls `emit` with (bound, rows) of a page that is full.
     pub fn push(&mut self, key: &[u8], canonical: &[u8], emit: &mut dyn FnMut(Vec<u8>, &[u8])) {
         self.rows.push(self.bytes.len());
         put_row(&mut self.bytes, key, canonical);
-        if self.bytes.len() >= 2 * PAGE {
-            self.emit_first(PAGE, emit);
+        if self.bytes.len() >= 2 * PAGE_BYTES {
+            self.emit_first(PAGE_BYTES, emit);
         }
     }
 
@@ -166,7 +166,7 @@ impl Filler {
 
     /// Emits the rest, as one page or as two equal ones.
     pub fn finish(mut self, emit: &mut dyn FnMut(Vec<u8>, &[u8])) {
-        if self.bytes.len() > PAGE + PAGE / 2 {
+        if self.bytes.len() > PAGE_BYTES + PAGE_BYTES / 2 {
             self.emit_first(self.bytes.len() / 2, emit);
         }
         if !self.rows.is_empty() {
@@ -232,13 +232,13 @@ mod tests {
                 sizes.push(page.len());
                 found.extend(keys);
             };
-            let mut filler = Filler::default();
+            let mut filler = PageBuilder::default();
             let keys: Vec<_> = (0..rows as u32).map(|number| number.to_be_bytes().to_vec()).collect();
             keys.iter().for_each(|key| filler.push(key, &vec![7; size], &mut emit));
             filler.finish(&mut emit);
             assert_eq!(found, keys);
-            assert!(sizes.len() < 2 || sizes.iter().all(|bytes| *bytes >= PAGE / 2), "{sizes:?}");
-            assert!(size > PAGE || sizes.iter().all(|bytes| *bytes <= 2 * PAGE), "{sizes:?}");
+            assert!(sizes.len() < 2 || sizes.iter().all(|bytes| *bytes >= PAGE_BYTES / 2), "{sizes:?}");
+            assert!(size > PAGE_BYTES || sizes.iter().all(|bytes| *bytes <= 2 * PAGE_BYTES), "{sizes:?}");
         }
     }
 

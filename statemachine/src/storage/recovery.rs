@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::codec::CodecError;
-use super::error::{At, Cause, StorageError};
+use super::error::{ErrorContext, Cause, StorageError};
 use super::history::HistoryKey;
 use super::image::StateImage;
 use super::snapshot::{self, Snapshot, SnapshotId};
@@ -156,9 +156,9 @@ fn from_image(dir: &Path, log: LogBounds) -> Result<Option<(State, StateImage)>,
             move_aside(&path, &error)?;
             Ok(None)
         }
-        Err(error) if is_newer(&error) || error.is_of_the_system() => Err(error),
+        Err(error) if is_newer(&error) || error.is_system_error() => Err(error),
         // A disk that takes no writes says the same as one that can't be read.
-        Err(error) if error.is_of_the_disk() && store::is_readable(&path) => Err(error),
+        Err(error) if error.is_disk_error() && store::is_readable(&path) => Err(error),
         Err(error) => {
             move_aside(&path, &error)?;
             Ok(None)
@@ -204,9 +204,9 @@ fn from_snapshot(dir: &Path, log: LogBounds) -> Result<Option<(State, StateImage
         let verified = Snapshot::open(&snapshots, id).and_then(|found| found.verify().map(|()| found));
         match verified.and_then(|found| install(dir, &found)) {
             Ok((state, image)) => return Ok(Some((state, image, id))),
-            Err(error) if is_newer(&error) || error.is_of_the_system() => return Err(error),
+            Err(error) if is_newer(&error) || error.is_system_error() => return Err(error),
             // The snapshot is whole, and the new image can't be written.
-            Err(error) if error.is_of_the_disk() && error.file.starts_with(dir.join(IMAGE)) => return Err(error),
+            Err(error) if error.is_disk_error() && error.file.starts_with(dir.join(IMAGE)) => return Err(error),
             Err(error) => tracing::warn!(%error, snapshot = %id, "snapshot is damaged, trying an older one"),
         }
     }
@@ -220,7 +220,7 @@ fn put_history(image: &StateImage, snapshot: &Snapshot) -> Result<(), StorageErr
     let mut rows: Vec<(HistoryKey, Vec<u8>)> = Vec::new();
     let mut bytes = 0;
     snapshot.history(&mut |key, row| {
-        let group = |key: HistoryKey| (key.bucket, key.job.0 / super::history::GROUP);
+        let group = |key: HistoryKey| (key.bucket, key.job.0 / super::history::GROUP_SIZE);
         // A group of ids is one value, so a batch ends between groups.
         if rows
             .last()

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use super::error::{At, StorageError};
+use super::error::{ErrorContext, StorageError};
 use super::recovery::{install, snapshots_dir};
 use super::snapshot::{self, Snapshot};
 use crate::command::{Cmd, Command, Entry, Outcome, Rejection};
@@ -12,7 +12,7 @@ use crate::record::LogPosition;
 use crate::state::State;
 
 /// How the restored cluster begins.
-pub struct NewLife {
+pub struct RestoreOptions {
     /// Must be above the backup's generation.
     pub generation: u32,
     /// The position of the restore's entry: after the backup's last one, in a later term.
@@ -37,7 +37,7 @@ pub fn within_minute(wall_ms: i64) -> u16 {
 /// Makes `dir`, which holds no replica, a replica's directory whose newest snapshot is the restored state, and returns
 /// that state. The backup stays as it is. After a crash or an error, `dir` has neither log nor identity, so it is not
 /// taken for a replica's.
-pub fn renew(dir: &Path, backup: &Snapshot, life: &NewLife) -> Result<Result<State, Rejection>, StorageError> {
+pub fn restore_backup(dir: &Path, backup: &Snapshot, life: &RestoreOptions) -> Result<Result<State, Rejection>, StorageError> {
     let snapshots = snapshots_dir(dir);
     let copied = snapshot::copy(backup, &snapshots)?;
     let (mut state, image) = install(dir, &copied)?;

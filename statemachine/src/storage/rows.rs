@@ -31,11 +31,11 @@ pub(crate) trait Rows {
 
 impl<K: StoredKey, V: Clone + Serialize + DeserializeOwned> Rows for Table<K, V> {
     fn uncut_keys(&self) -> Box<dyn Iterator<Item = Vec<u8>> + '_> {
-        Box::new(self.changed_since_cut().map(StoredKey::bytes))
+        Box::new(self.changed_since_flush().map(StoredKey::bytes))
     }
 
     fn uncut(&self) -> usize {
-        self.uncut_rows()
+        self.unflushed_rows()
     }
 
     fn forget_uncut(&mut self) {

@@ -20,15 +20,15 @@ use std::time::Duration;
 use rustix::fs::{Advice, fadvise};
 
 use super::codec::{self, Tag};
-use super::error::{At, Cause, LOCKED, StorageError, told_in};
+use super::error::{ErrorContext, Cause, LOCKED, StorageError, parse_os_error};
 
 /// Size of sled's segments, fixed when the image is created. With it, values up to 240 KB stay inside the main file.
-const SEGMENT: usize = 16 << 20;
+const SEGMENT_BYTES: usize = 16 << 20;
 /// Cache size in bytes, a hint to sled: recently written pages stay in memory.
-const CACHE: u64 = 64 << 20;
+const CACHE_BYTES: u64 = 64 << 20;
 /// Payloads above this size are cut into chunks.
-const VALUE_LIMIT: usize = 128 << 10;
-const CHUNK: usize = 64 << 10;
+const MAX_UNCHUNKED_BYTES: usize = 128 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Set in the tag byte of a chunk's key.
 const CHUNK_BIT: u8 = 0x80;
 
@@ -95,12 +95,12 @@ impl Batch {
     pub fn put_of(&mut self, schema: u16, tag: Tag, key: &[u8], payload: &[u8]) -> u16 {
         let full = stored_key(tag, key);
         let packed = pack(payload);
-        if packed.len() <= VALUE_LIMIT {
+        if packed.len() <= MAX_UNCHUNKED_BYTES {
             self.insert(full, codec::seal(schema, tag, key, &packed));
             return 0;
         }
         let mut chunks = 0u16;
-        for chunk in packed.chunks(CHUNK) {
+        for chunk in packed.chunks(CHUNK_BYTES) {
             self.insert(chunk_key(tag, key, chunks), codec::seal(schema, tag, &chunk_suffix(key, chunks), chunk));
             chunks += 1;
         }
@@ -173,7 +173,7 @@ impl Store {
         }
         remove_unfinished_snapshots(dir)?;
         forget_what_was_read(dir)?;
-        let opened = catch_unwind(AssertUnwindSafe(|| open_patiently(dir)));
+        let opened = catch_unwind(AssertUnwindSafe(|| open_with_retry(dir)));
         let (db, tree) = match opened {
             Ok(result) => result.at(dir, "open the image in")?,
             Err(panic) => Err(Cause::of_panic(&*panic)).at(dir, "open the image in")?,
@@ -309,7 +309,7 @@ impl Store {
     }
 
     fn join(&self, tag: Tag, key: &[u8], chunks: u16) -> Result<Vec<u8>, StorageError> {
-        let mut joined = Vec::with_capacity(usize::from(chunks) * CHUNK);
+        let mut joined = Vec::with_capacity(usize::from(chunks) * CHUNK_BYTES);
         for number in 0..chunks {
             let chunk = self.guarded("read", || self.tree.get(chunk_key(tag, key, number)))?;
             let chunk =
@@ -386,7 +386,7 @@ impl Cause {
     /// Of a panic inside sled: some errors of the system are one there.
     fn of_panic(panic: &(dyn std::any::Any + Send)) -> Self {
         let text = panic_text(panic);
-        told_in(&text).map_or(Self::Damaged(text), Self::Io)
+        parse_os_error(&text).map_or(Self::Damaged(text), Self::Io)
     }
 }
 
@@ -397,13 +397,13 @@ pub(super) fn is_readable(dir: &Path) -> bool {
 }
 
 /// Opens sled. If this process has just closed the store, sled's threads may hold its lock for a moment longer.
-fn open_patiently(dir: &Path) -> sled::Result<(sled::Db, sled::Tree)> {
-    const TRIES: u32 = 40;
-    let config = sled::Config::new().path(dir).segment_size(SEGMENT).cache_capacity(CACHE).flush_every_ms(None);
+fn open_with_retry(dir: &Path) -> sled::Result<(sled::Db, sled::Tree)> {
+    const MAX_TRIES: u32 = 40;
+    let config = sled::Config::new().path(dir).segment_size(SEGMENT_BYTES).cache_capacity(CACHE_BYTES).flush_every_ms(None);
     let mut tries = 0;
     let db = loop {
         match config.open() {
-            Err(sled::Error::Io(err)) if err.to_string().contains(LOCKED) && tries < TRIES => {
+            Err(sled::Error::Io(err)) if err.to_string().contains(LOCKED) && tries < MAX_TRIES => {
                 tries += 1;
                 std::thread::sleep(Duration::from_millis(50));
             }
@@ -587,7 +587,7 @@ mod tests {
     #[test]
     fn a_large_message_that_sled_would_put_aside_unsynced_is_an_error() {
         let (_dir, store) = store();
-        store.tree.insert(b"raw", vec![1; SEGMENT / 2]).unwrap();
+        store.tree.insert(b"raw", vec![1; SEGMENT_BYTES / 2]).unwrap();
         let error = store.persist().expect_err("a blob");
         assert!(error.to_string().contains("blobs"), "{error}");
     }
@@ -598,7 +598,7 @@ mod tests {
         store.guarded("read", || Err::<(), _>(sled::Error::Io(std::io::Error::other("cable")))).expect_err("failed");
         let limit = std::io::Error::from_raw_os_error(27);
         let panics = || -> sled::Result<()> { panic!("called `Result::unwrap()` on an `Err` value: {limit:?}") };
-        assert!(store.guarded("flush", panics).expect_err("it panicked").is_of_the_system());
+        assert!(store.guarded("flush", panics).expect_err("it panicked").is_system_error());
         assert!(!dir.path().join(GIVEN_UP).exists(), "a disk that fails may work again");
         let corrupt = || sled::Error::Corruption { at: None, bt: () };
         let error = store.guarded("read", || Err::<(), _>(corrupt())).expect_err("damaged").to_string();

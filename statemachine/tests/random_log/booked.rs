@@ -14,7 +14,7 @@ pub fn compare(log: &[Entry], mut state: State) {
         for (cmd, outcome) in entry.cmds.iter().zip(state.apply(entry).expect("a known level")) {
             match (&cmd.body, outcome) {
                 (Command::Plan(plan), Outcome::Done(Reply::Plan(tokens))) => {
-                    let count = |place: &Place| place.parts.iter().map(|part| part.gpu_order.len() as u64).sum::<u64>();
+                    let count = |place: &TaskPlacement| place.parts.iter().map(|part| part.gpu_order.len() as u64).sum::<u64>();
                     gpus.extend(
                         plan.places.iter().zip(tokens).filter_map(|(it, token)| Some((token.ok()?, count(it)))),
                     );

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use statemachine::command::*;
-use statemachine::keyspace::Span;
+use statemachine::keyspace::KeyRange;
 use statemachine::people::CreateToken;
 use statemachine::record::*;
 use statemachine::selector::Selector;
-use statemachine::spec::{After, AfterKind, Terms};
-use statemachine::user_keys::{Compare, KeyOp, Operand, Relation, Txn, USERS};
+use statemachine::spec::{After, AfterKind, JobOptions};
+use statemachine::user_keys::{Compare, KeyOp, Operand, Relation, Txn, USER_PREFIX};
 use statemachine::*;
 
 use super::pick;
@@ -22,7 +22,7 @@ pub fn tenant_name(nth: u8) -> &'static str {
 }
 
 /// Half of the jobs have none; the others wait for jobs, times or both.
-pub fn some_terms(state: &State, jobs: &[JobId], terms: u8) -> Option<Box<Terms>> {
+pub fn some_terms(state: &State, jobs: &[JobId], terms: u8) -> Option<Box<JobOptions>> {
     if terms < 128 {
         return None;
     }
@@ -46,7 +46,7 @@ pub fn some_terms(state: &State, jobs: &[JobId], terms: u8) -> Option<Box<Terms>
     let deadline_wall_ms = at(i64::from(terms / 8 % 3) * 200_000);
     let reservation = if terms % 8 == 3 { window_name(terms / 16).to_owned() } else { String::new() };
     let nice = [0, 0, -7, 300][usize::from(terms / 2 % 4)];
-    Some(Box::new(Terms { begin_wall_ms, deadline_wall_ms, after: parents, reservation, nice, ..Terms::default() }))
+    Some(Box::new(JobOptions { begin_wall_ms, deadline_wall_ms, after: parents, reservation, nice, ..JobOptions::default() }))
 }
 
 /// Holds or releases some tasks of an array, whose indexes are 0 and from 5 on.
@@ -58,7 +58,7 @@ pub fn some_held(array: JobId, nth: u8, held: bool) -> Command {
     }
 }
 
-pub fn twist_plan(places: &mut [Place], twist: u8) {
+pub fn twist_plan(places: &mut [TaskPlacement], twist: u8) {
     let Some(place) = places.first_mut() else { return };
     let Some(part) = place.parts.first_mut() else { return };
     match twist {
@@ -225,8 +225,8 @@ pub fn wild(token: u64, node: u32, job: u64, epoch: u64, which: u8) -> Command {
         _ => {
             let devices = [("fpga".to_owned(), epoch)].into_iter().collect();
             let part =
-                PlacePart { node, epoch, gpu_order: vec![which], cores_by_numa: vec![], mem_mib: epoch, devices };
-            let place = Place { task: TaskKey { job, index: node.0 }, attempt: node.0, parts: vec![part] };
+                PlacementPart { node, epoch, gpu_order: vec![which], cores_by_numa: vec![], mem_mib: epoch, devices };
+            let place = TaskPlacement { task: TaskKey { job, index: node.0 }, attempt: node.0, parts: vec![part] };
             Command::Plan(Plan { base_index: epoch, places: vec![place] })
         }
     }
@@ -248,29 +248,29 @@ pub fn some_person(name: u8, role: u8, what: u8) -> Command {
 
 /// Writes, reads and deletions of a client's own keys; some are refused.
 pub fn some_txn(name: u8, what: u8, session: u8) -> Txn {
-    let key = |nth: u8| format!("{USERS}{}", nth % 5);
+    let key = |nth: u8| format!("{USER_PREFIX}{}", nth % 5);
     let put = |nth: u8, value: Option<Vec<u8>>| {
         let session = Some(SessionId(session.into())).filter(|_| !what.is_multiple_of(7));
         KeyOp::Put { key: key(nth), value: value.map(Bytes::from), session }
     };
     let then = match what % 6 {
         0 => vec![put(name, None)],
-        1 => vec![KeyOp::Delete(Span::one(&key(name))), put(name.wrapping_add(1), Some(vec![0xff; usize::from(what)]))],
-        2 => vec![put(name, Some(vec![what])), KeyOp::Delete(Span::below(USERS))],
-        3 if name < 64 => vec![KeyOp::Delete(Span::below(USERS))],
+        1 => vec![KeyOp::Delete(KeyRange::one(&key(name))), put(name.wrapping_add(1), Some(vec![0xff; usize::from(what)]))],
+        2 => vec![put(name, Some(vec![what])), KeyOp::Delete(KeyRange::below(USER_PREFIX))],
+        3 if name < 64 => vec![KeyOp::Delete(KeyRange::below(USER_PREFIX))],
         _ => vec![
             put(name, Some(vec![what])),
-            KeyOp::Get(Span::below(USERS)),
+            KeyOp::Get(KeyRange::below(USER_PREFIX)),
             put(name.wrapping_add(1), Some(Vec::new())),
         ],
     };
     let is = [Relation::Equal, Relation::NotEqual][usize::from(what / 6 % 2)];
     let compares = match what / 12 % 3 {
-        0 => vec![Compare { span: Span::one(&key(name)), is, to: Operand::CreateRevision(0) }],
-        1 => vec![Compare { span: Span::below(USERS), is, to: Operand::Value(Bytes::from(vec![what])) }],
+        0 => vec![Compare { span: KeyRange::one(&key(name)), is, to: Operand::CreateRevision(0) }],
+        1 => vec![Compare { span: KeyRange::below(USER_PREFIX), is, to: Operand::Value(Bytes::from(vec![what])) }],
         _ => Vec::new(),
     };
-    Txn { compares, then, otherwise: vec![KeyOp::Get(Span::one(&key(name)))] }
+    Txn { compares, then, otherwise: vec![KeyOp::Get(KeyRange::one(&key(name)))] }
 }
 
 /// Other needs of a job. Its new parent may be any job, or the id behind one.
@@ -280,12 +280,12 @@ pub fn some_needs(jobs: &[JobId], job: JobId, how: u8) -> Command {
     let parent = pick(jobs, how / 2).map(|id| After { kind, job: JobId(id.0 + u64::from(how % 7 == 1)) });
     let count = u16::from(how % 5);
     let gpus = [NewGpus::InAll { count, doublings: how / 64 }, NewGpus::OnEach(count)][usize::from(how / 8 % 2)];
-    let needs = NewNeeds {
+    let needs = RequirementsUpdate {
         gpus: (how % 4 < 2).then_some(gpus),
         gpu_types: (how % 16 == 5).then(|| vec!["h100".into()]),
         mem_mib_per_rank: (how % 8 == 4).then_some(512),
         after: (!how.is_multiple_of(4)).then(|| parent.into_iter().filter(|_| !how.is_multiple_of(5)).collect()),
-        ..NewNeeds::default()
+        ..RequirementsUpdate::default()
     };
     Command::UpdateJob(UpdateJob { job, needs: Some(Box::new(needs)), ..UpdateJob::default() })
 }

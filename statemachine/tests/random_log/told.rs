@@ -8,7 +8,7 @@ use statemachine::*;
 
 /// What clients were told: a naive model of the promises.
 #[derive(Default)]
-pub struct Told {
+pub struct ReplyLog {
     requests: BTreeMap<RequestId, JobId>,
     jobs: BTreeSet<JobId>,
     results: BTreeMap<JobId, TaskResult>,
@@ -17,7 +17,7 @@ pub struct Told {
     retained: bool,
 }
 
-impl Told {
+impl ReplyLog {
     pub fn hear(&mut self, cmds: &[Cmd], outcomes: &[Outcome]) {
         for (cmd, outcome) in cmds.iter().zip(outcomes) {
             match (&cmd.body, outcome) {

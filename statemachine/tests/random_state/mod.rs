@@ -6,7 +6,7 @@ use std::sync::Arc;
 use statemachine::event::{Change, Event};
 use statemachine::record::*;
 use statemachine::spec::{Retry, Shape};
-use statemachine::storage::{HistoryKey, weigh};
+use statemachine::storage::{HistoryKey, hash_and_size};
 use statemachine::*;
 
 /// splitmix64: the same numbers on every run.
@@ -119,12 +119,12 @@ fn change(state: &mut State, random: &mut Random) {
             let period = [Period::Day, Period::Month][(count % 2) as usize]((count % 5) as u32);
             let account = Account { period, tenant: name(3), gpu_type: name(7), user: name(11) };
             state.totals.insert(name(3), Totals { submitted: count, ..Totals::default() });
-            let place = Whereabouts { addresses: vec![name(9)], ca: String::new() };
+            let place = PartnerEndpoints { addresses: vec![name(9)], ca: String::new() };
             state.partners.insert(name(5), Partner::new([2; 16], PairKey([3; 16]), Vec::new(), place));
             let (home_job, job) = (JobId(count), JobId(1));
             let guest = Guest { home_job, job, wish: Wish::Keep, why: name(4), last: None, at_ms: count };
             state.guests.insert(GuestKey { home: [2; 16], is_filed: count % 2 == 1, loan: Token(count % 7) }, guest);
-            state.spent.insert(account.clone(), Spent { held_ms: count, ..Spent::default() });
+            state.spent.insert(account.clone(), ResourceTime { held_ms: count, ..ResourceTime::default() });
             state.waits.insert(account, Waits { started_ms: count, ..Waits::default() });
             state.queues.insert(QueueId(random.below(9) as u16), Queue { name: random.text(9), tenant: TenantId(1) });
         }
@@ -175,7 +175,7 @@ pub fn archive(state: &mut State, id: JobId) {
     let task = state.tasks.remove(&TaskKey::only(id)).map(|task| (*task).clone());
     let bucket = (state.meta.clock_ms / 3_600_000) as u32;
     let row = HistoryRow { id, job: (*job).clone(), body: (*body).clone(), task, bucket };
-    let (hash, bytes) = weigh(&row);
+    let (hash, bytes) = hash_and_size(&row);
     let mut sums = state.buckets.get(&bucket).copied().unwrap_or_default();
     sums.rows += 1;
     sums.bytes += bytes;
@@ -263,7 +263,7 @@ fn task(random: &mut Random) -> Task {
     Task {
         phase: Phase::Retrying { not_before_ms: random.next() },
         attempt: random.below(9) as u32,
-        used: Used::default(),
+        used: AttemptCounts::default(),
         excused_in_row: 1,
         avoid: [NodeId(4)].into(),
         attempts: Default::default(),
@@ -271,7 +271,7 @@ fn task(random: &mut Random) -> Task {
         fence: None,
         displaced: 0,
         checkpoint: None,
-        had: Had::default(),
+        had: TimeSliceUsage::default(),
     }
 }
 
@@ -304,7 +304,7 @@ fn lease(random: &mut Random, job: JobId, node: NodeId) -> Lease {
         paused_ms: 0,
         told_start_ms: 0,
         consumed: Consumption::default(),
-        fetch: Fetch::default(),
+        fetch: ImagePull::default(),
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::world::*;
 use statemachine::command::*;
-use statemachine::ledger::{Days, Grouping, OTHERS, Service, TENANTS};
+use statemachine::ledger::{Days, Grouping, OTHERS, WaitStats, MAX_TENANTS};
 use statemachine::record::*;
 use statemachine::sight::Reader;
 use statemachine::*;
@@ -31,7 +31,7 @@ fn set(world: &mut World, tenant: SetTenant) -> Option<Code> {
     World::code(&world.run(Command::SetTenant(Box::new(tenant))))
 }
 
-fn of(tenant: &str, count: u16) -> SubmitJob {
+fn job_in_tenant(tenant: &str, count: u16) -> SubmitJob {
     SubmitJob { tenant: tenant.into(), ..job(gpus(count)) }
 }
 
@@ -48,18 +48,18 @@ fn run(world: &mut World, submit: SubmitJob, node: NodeId, ms: u64) {
     world.report(node, token, ended(0, 1, 0)).expect("a live part");
 }
 
-fn by_day(world: &World) -> BTreeMap<String, Spent> {
+fn by_day(world: &World) -> BTreeMap<String, ResourceTime> {
     world.state.usage(ALL, BY_DAY, |_| true).1.into_iter().map(|(key, spent)| (key.period, spent)).collect()
 }
 
-fn served(world: &World, tenant: &str) -> Service {
+fn served(world: &World, tenant: &str) -> WaitStats {
     world.state.service(ALL, |it| it.name == tenant).1.into_values().next().expect("the tenant")
 }
 
 #[test]
 fn an_attempt_counts_on_each_of_its_days_while_it_runs_and_after_its_end() {
     let (mut world, node) = site();
-    let job = world.submit(of("vision", 4));
+    let job = world.submit(job_in_tenant("vision", 4));
     let token = start(&mut world, job, node);
     world.wait(5 * HOUR);
     let held = |world: &World| by_day(world).into_iter().map(|(day, spent)| (day, spent.held_ms)).collect::<Vec<_>>();
@@ -83,7 +83,7 @@ fn an_attempt_counts_on_each_of_its_days_while_it_runs_and_after_its_end() {
 #[test]
 fn what_is_done_again_since_the_last_checkpoint_is_lost_and_a_jobs_own_failure_is_not() {
     let (mut world, node) = site();
-    let job = world.submit(of("lab", 2));
+    let job = world.submit(job_in_tenant("lab", 2));
     let token = start(&mut world, job, node);
     world.wait(30 * MINUTE);
     world.run(Command::Checkpoint { token, path: "/c".into(), step: 1 });
@@ -100,7 +100,7 @@ fn what_is_done_again_since_the_last_checkpoint_is_lost_and_a_jobs_own_failure_i
 #[test]
 fn accounts_outlast_their_jobs_their_tenant_and_a_restore() {
     let (mut world, node) = site();
-    run(&mut world, of("vision", 1), node, HOUR);
+    run(&mut world, job_in_tenant("vision", 1), node, HOUR);
     let before = by_day(&world);
     world.run(Command::RemoveTenant { name: "vision".into() });
     world.run(Command::Restore { generation: 1, within_ms: 0 });
@@ -117,7 +117,7 @@ fn accounts_outlast_their_jobs_their_tenant_and_a_restore() {
 #[test]
 fn a_job_of_half_a_year_is_kept_as_months_and_days() {
     let (mut world, node) = site();
-    run(&mut world, of("lab", 1), node, 180 * DAY);
+    run(&mut world, job_in_tenant("lab", 1), node, 180 * DAY);
     let rows = by_day(&world);
     assert_eq!(rows.values().map(|spent| spent.held_ms).sum::<u64>(), 180 * DAY);
     assert_eq!((rows["2027-02"].held_ms, rows["2027-07-01"].held_ms, rows.len()), (28 * DAY, DAY, 4 + 100));
@@ -139,8 +139,8 @@ fn nothing_is_booked_below_level_2() {
 fn a_wait_counts_from_the_end_of_a_hold_and_a_job_that_waits_too_long_is_a_miss_at_once() {
     let (mut world, node) = site();
     let bound = 15 * MINUTE;
-    let [soon, late, patient, gives_up, hasty] = [(); 5].map(|()| world.submit(of("vision", 1)));
-    let [held, never] = [(); 2].map(|()| world.submit(SubmitJob { hold: true, ..of("lab", 1) }));
+    let [soon, late, patient, gives_up, hasty] = [(); 5].map(|()| world.submit(job_in_tenant("vision", 1)));
+    let [held, never] = [(); 2].map(|()| world.submit(SubmitJob { hold: true, ..job_in_tenant("lab", 1) }));
     world.run(Command::Cancel { job: hasty });
     world.wait(bound);
     let token = start(&mut world, soon, node);
@@ -173,7 +173,7 @@ fn a_wait_counts_from_the_end_of_a_hold_and_a_job_that_waits_too_long_is_a_miss_
 #[test]
 fn an_array_waits_once_and_each_of_its_tasks_uses() {
     let (mut world, node) = site();
-    let mut submit = of("lab", 1);
+    let mut submit = job_in_tenant("lab", 1);
     submit.spec.terms.get_or_insert_default().array = Some(Array { ranges: vec![(0, 2)], throttle: 1 });
     let array = world.submit(submit);
     for _ in 0..3 {
@@ -209,19 +209,19 @@ fn a_promise_names_one_of_the_bounds() {
 fn counters_are_few_and_what_was_shown_among_the_others_stays_there() {
     let (mut world, node) = site();
     let name = |nth: usize| format!("t{nth}");
-    for nth in 0..=TENANTS {
+    for nth in 0..=MAX_TENANTS {
         set(&mut world, SetTenant { name: name(nth), create: true, ..Default::default() });
-        run(&mut world, of(&name(nth), 1), node, MINUTE);
+        run(&mut world, job_in_tenant(&name(nth), 1), node, MINUTE);
     }
-    let job = world.submit(of(&name(TENANTS), 1));
+    let job = world.submit(job_in_tenant(&name(MAX_TENANTS), 1));
     let token = start(&mut world, job, node);
     world.wait(MINUTE);
     let others = |world: &World| world.state.totals_at(world.state.meta.real_ms())[OTHERS].gpus["h100"].held_ms;
-    assert_eq!((world.state.totals.len(), others(&world)), (TENANTS + 1, 2 * MINUTE));
+    assert_eq!((world.state.totals.len(), others(&world)), (MAX_TENANTS + 1, 2 * MINUTE));
     world.run(Command::RemoveTenant { name: name(0) });
     world.report(node, token, ended(0, 1, 0)).expect("a live part");
     assert_eq!(others(&world), 2 * MINUTE);
-    assert!(world.state.totals.contains(&name(TENANTS)), "it has the place that has become free");
+    assert!(world.state.totals.contains(&name(MAX_TENANTS)), "it has the place that has become free");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use crate::world::*;
 use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::settings::Settings;
-use statemachine::spec::{After, AfterKind, Terms};
+use statemachine::spec::{After, AfterKind, JobOptions};
 use statemachine::storage::{self, LogBounds};
 use statemachine::*;
 
@@ -12,7 +12,7 @@ fn array(ranges: &[(u32, u32)], throttle: u32) -> SubmitJob {
     let mut job = one_gpu();
     job.spec.retry.max = 1;
     let array = Some(Array { ranges: ranges.to_vec(), throttle });
-    job.spec.terms = Some(Box::new(Terms { array, ..Terms::default() }));
+    job.spec.terms = Some(Box::new(JobOptions { array, ..JobOptions::default() }));
     job
 }
 
@@ -74,8 +74,8 @@ fn the_image_tells_what_the_tasks_of_an_array_ran() {
         end(&mut world, node, token, 0);
     }
     world.wait(world.state.meta.settings.linger_ms + 10);
-    let persisted = image.write(world.state.cut()).expect("a working disk");
-    world.state.cut_written(&persisted);
+    let persisted = image.write(world.state.begin_flush()).expect("a working disk");
+    world.state.finish_flush(&persisted);
     assert!(world.state.jobs.is_empty() && world.state.archived.is_empty());
     for nth in [0, 69] {
         let row = image.history(&world.state, id.nth_task(nth)).expect("readable").expect("in history");
@@ -317,7 +317,7 @@ fn all_parents_count_also_when_they_have_left_memory_before_the_child_comes_so_f
     tokens[0].into_iter().for_each(|token| end(&mut world, node, token, 0));
     end(&mut world, node, tokens[1][1], 0);
     let free = progress(&world, child).paced.expect("it waits for others");
-    assert_eq!(free, Paced { parents: 0b11, freed: 0, due: false }, "the first peer of the second one runs");
+    assert_eq!(free, DependencyProgress { parents: 0b11, freed: 0, due: false }, "the first peer of the second one runs");
     end(&mut world, node, tokens[1][0], 1);
     world.wait(world.state.meta.settings.linger_ms + 1);
     assert!(!world.state.jobs.contains(&parents[0]) && !world.state.jobs.contains(&parents[1].nth_task(1)));
@@ -378,7 +378,7 @@ fn a_cancelled_child_skips_no_task_and_other_indexes_are_refused() {
 fn each_task_finds_what_it_is_about_by_its_index() {
     let mut world = World::new();
     let with = |submit: SubmitJob, items: &str, stdout: &str| {
-        let attached = Attached { items: items.into(), stdout: stdout.into(), ..Attached::default() };
+        let attached = Attachments { items: items.into(), stdout: stdout.into(), ..Attachments::default() };
         let body = spec::Body { attached: Some(Box::new(attached)), ..submit.body };
         SubmitJob { body, ..submit }
     };

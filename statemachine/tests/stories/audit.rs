@@ -1,7 +1,7 @@
 //! Who changed what, as the audit log tells it. The hashes of its records are checked after each entry.
 
 use crate::world::*;
-use statemachine::audit::{self, Act};
+use statemachine::audit::{self, AuditEntry};
 use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::settings::OrderBy;
@@ -10,8 +10,8 @@ use statemachine::*;
 const DAY_MS: u64 = 24 * 3_600_000;
 
 /// User, subject and change of each record after this one.
-fn told(world: &World, after: u64) -> Vec<String> {
-    let acts = world.state.acts(after, "");
+fn audit_lines(world: &World, after: u64) -> Vec<String> {
+    let acts = world.state.audit_entries(after, "");
     acts.map(|(act, _)| format!("{}: {}: {}", act.user, act.subject, act.change)).collect()
 }
 
@@ -38,12 +38,12 @@ fn records_are_written_as_they_were() {
     let mut world = World::new();
     accepted(&mut world, "ada", order(OrderBy::Fifo));
     accepted(&mut world, "b\"ob", note("copied".into()));
-    let lines: Vec<&str> = world.state.acts(0, "").map(|(_, line)| line).collect();
+    let lines: Vec<&str> = world.state.audit_entries(0, "").map(|(_, line)| line).collect();
     let first = r#"{"number":1,"time":"2027-01-15T08:00:01.000Z","user":"ada","subject":"policy","change":"order fair -> fifo","before":""}"#;
     let second = r#"{"number":2,"time":"2027-01-15T08:00:01.000Z","user":"b\"ob","subject":"cluster","change":"copied","before":"HASH"}"#;
     assert_eq!(lines, [first, &second.replace("HASH", &audit::hash(first))]);
     assert_eq!(audit::hash(first), "c05328afb26b985f7fca9d30aa76a37f9e5e25e2f81a80127981531483997044");
-    assert_eq!((world.state.last_act(), world.state.last_act_hash()), (2, audit::hash(lines[1])));
+    assert_eq!((world.state.last_audit_number(), world.state.last_audit_hash()), (2, audit::hash(lines[1])));
 }
 
 #[test]
@@ -63,8 +63,8 @@ fn a_change_is_told_with_the_values_before_and_after_it() {
         "bob: tenant vision: removed",
         "bob: priority urgent: created with value 9",
     ];
-    assert_eq!(told(&world, 0), wanted, "what was so before is no change");
-    assert_eq!(told(&world, 3), wanted[3..]);
+    assert_eq!(audit_lines(&world, 0), wanted, "what was so before is no change");
+    assert_eq!(audit_lines(&world, 3), wanted[3..]);
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn machines_are_told_when_they_come_and_go_and_not_at_each_start() {
         "oscar: node n1: out of service (\"fans\")",
         "oscar: node n1: removed",
     ];
-    assert_eq!(told(&world, 0), wanted);
+    assert_eq!(audit_lines(&world, 0), wanted);
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn acts_on_the_jobs_of_others_are_told_and_those_on_the_own_are_not() {
     for (name, role) in [("root", Role::Admin), ("oscar", Role::Operator)] {
         accepted(&mut world, "root", Command::SetPerson { name: name.into(), role });
     }
-    let before = world.state.last_act();
+    let before = world.state.last_audit_number();
     let job = world.submit(one_gpu());
     let mut of_array = one_gpu();
     of_array.spec.terms.get_or_insert_default().array = Some(Array { ranges: vec![(0, 9)], throttle: 0 });
@@ -121,7 +121,7 @@ fn acts_on_the_jobs_of_others_are_told_and_those_on_the_own_are_not() {
         format!("oscar: job {array} of ada: array limit 0 -> 2"),
         format!("oscar: job {task} of ada: cancelled"),
     ];
-    assert_eq!(told(&world, before), wanted, "a refused command changes nothing, its replica tells of it");
+    assert_eq!(audit_lines(&world, before), wanted, "a refused command changes nothing, its replica tells of it");
 }
 
 #[test]
@@ -129,10 +129,10 @@ fn below_level_2_there_is_no_log() {
     let mut world = World::new();
     world.level = 1;
     accepted(&mut world, "ada", order(OrderBy::Fifo));
-    assert_eq!((world.state.last_act(), world.state.last_act_hash()), (0, String::new()));
+    assert_eq!((world.state.last_audit_number(), world.state.last_audit_hash()), (0, String::new()));
     world.level = LEVEL;
     accepted(&mut world, "ada", order(OrderBy::Fair));
-    assert_eq!(told(&world, 0), ["ada: policy: order fifo -> fair"]);
+    assert_eq!(audit_lines(&world, 0), ["ada: policy: order fifo -> fair"]);
 }
 
 #[test]
@@ -143,12 +143,12 @@ fn records_leave_after_400_days_and_the_next_ones_still_follow_them() {
     }
     world.wait(399 * DAY_MS);
     accepted(&mut world, "ada", note("new".into()));
-    assert_eq!(told(&world, 0).len(), 121);
+    assert_eq!(audit_lines(&world, 0).len(), 121);
     world.wait(2 * DAY_MS);
     accepted(&mut world, "ada", note("newest".into()));
-    let (first, _) = world.state.acts(0, "").next().expect("some are left");
+    let (first, _) = world.state.audit_entries(0, "").next().expect("some are left");
     assert!((10..100).contains(&first.number) && first.before.len() == 64, "{first:?}");
-    assert_eq!(world.state.last_act(), 122);
-    let since = world.state.acts(121, "").next().map(|(Act { time, .. }, _)| time).expect("the newest");
-    assert_eq!(world.state.acts(0, &since).count(), 1, "only what came since then");
+    assert_eq!(world.state.last_audit_number(), 122);
+    let since = world.state.audit_entries(121, "").next().map(|(AuditEntry { time, .. }, _)| time).expect("the newest");
+    assert_eq!(world.state.audit_entries(0, &since).count(), 1, "only what came since then");
 }

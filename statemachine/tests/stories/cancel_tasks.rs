@@ -4,14 +4,14 @@ use crate::world::*;
 use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::settings::Settings;
-use statemachine::spec::{After, AfterKind, Terms};
+use statemachine::spec::{After, AfterKind, JobOptions};
 use statemachine::*;
 
 pub fn array(ranges: &[(u32, u32)], after: &[(AfterKind, JobId)]) -> SubmitJob {
     let mut job = one_gpu();
     let array = Some(Array { ranges: ranges.to_vec(), throttle: 0 });
     let after = after.iter().map(|(kind, job)| After { kind: *kind, job: *job }).collect();
-    job.spec.terms = Some(Box::new(Terms { array, after, ..Terms::default() }));
+    job.spec.terms = Some(Box::new(JobOptions { array, after, ..JobOptions::default() }));
     job
 }
 
@@ -80,7 +80,7 @@ fn a_task_that_never_began_is_known_as_long_as_its_array() {
     world.run(Command::Cancel { job: failed });
     let behind = |world: &mut World, kind, job| {
         let mut child = one_gpu();
-        child.spec.terms = Some(Box::new(Terms { after: vec![After { kind, job }], ..Terms::default() }));
+        child.spec.terms = Some(Box::new(JobOptions { after: vec![After { kind, job }], ..JobOptions::default() }));
         match world.run(Command::SubmitJob(Box::new(child))) {
             Outcome::Done(Reply::Stored(StoredReply::Job(child))) => Ok(world.shown(child)),
             other => Err(World::code(&other)),
@@ -269,7 +269,7 @@ fn a_cancelled_task_counts_as_a_parent_that_did_not_succeed() {
     let mut behind = |kind| {
         let mut job = one_gpu();
         let after = vec![After { kind, job: parent.nth_task(1) }];
-        job.spec.terms = Some(Box::new(Terms { after, ..Terms::default() }));
+        job.spec.terms = Some(Box::new(JobOptions { after, ..JobOptions::default() }));
         let id = world.submit(job);
         world.shown(id)
     };

@@ -3,7 +3,7 @@
 
 use crate::world::*;
 use statemachine::command::{PartReport, SubmitJob};
-use statemachine::spec::{Shape, Terms};
+use statemachine::spec::{Shape, JobOptions};
 use statemachine::*;
 
 fn stored(world: &World, job: JobId) -> (u16, u16, u16) {
@@ -78,7 +78,7 @@ fn an_elastic_job_has_one_of_its_sizes() {
     let nodes: Vec<NodeId> = (1u8..=4).map(|nth| world.register(machine(&format!("n{nth}"), nth, 8)).0).collect();
     let elastic = |each: u16, doublings: u8| {
         let mut submit = job(any_nodes().gpus(each));
-        submit.spec.terms = Some(Box::new(Terms { doublings, ..Terms::default() }));
+        submit.spec.terms = Some(Box::new(JobOptions { doublings, ..JobOptions::default() }));
         submit
     };
     let job = world.submit(elastic(4, 2));
@@ -109,7 +109,7 @@ fn sizes_are_of_open_jobs() {
     let mut world = World::new();
     let mut refused = |nodes: u16, each: u16, doublings: u8| {
         let mut submit = job(on_nodes(nodes).gpus(each));
-        submit.spec.terms = Some(Box::new(Terms { doublings, ..Terms::default() }));
+        submit.spec.terms = Some(Box::new(JobOptions { doublings, ..JobOptions::default() }));
         match world.run(Command::SubmitJob(Box::new(submit))) {
             Outcome::Rejected(refused) => refused.detail,
             other => panic!("{other:?}"),

@@ -162,7 +162,7 @@ fn a_license_is_held_by_as_many_jobs_as_there_are() {
     world.place(jobs[2], &[node]).expect("the only one");
     assert!(world.place(jobs[3], &[node]).is_err());
 
-    let acts = world.state.acts(0, "").map(|(act, _)| act).filter(|act| act.subject == "license solver");
+    let acts = world.state.audit_entries(0, "").map(|(act, _)| act).filter(|act| act.subject == "license solver");
     assert_eq!(acts.map(|act| act.change).collect::<Vec<_>>(), ["count 0 -> 3", "count 3 -> 1"]);
 }
 

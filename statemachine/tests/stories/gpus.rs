@@ -10,7 +10,7 @@ fn admin(node: NodeId, gpu: GpuUuid, reason: &str) -> Command {
     Command::GpuAdmin { node, gpu, out: (!reason.is_empty()).then(|| reason.to_owned()) }
 }
 
-fn told(world: &World, node: NodeId) -> Vec<(GpuHealth, String)> {
+fn gpu_health(world: &World, node: NodeId) -> Vec<(GpuHealth, String)> {
     let gpus = &world.state.nodes.get(&node).unwrap().value.gpus;
     gpus.iter().map(|gpu| (gpu.health, gpu.reason.clone())).collect()
 }
@@ -33,7 +33,7 @@ fn a_gpu_that_an_operator_took_out_comes_back_by_an_operator_alone() {
 
     let out = (GpuHealth::Quarantined, "odd results; ares gpu release n1:0 brings it back".to_owned());
     assert_eq!(World::code(&world.run(admin(node, gpu, "odd results"))), None);
-    assert_eq!((told(&world, node)[0].clone(), world.shown(running).as_str()), (out.clone(), "RUNNING"));
+    assert_eq!((gpu_health(&world, node)[0].clone(), world.shown(running).as_str()), (out.clone(), "RUNNING"));
     world.report(node, token, ended(0, 1, 0)).unwrap();
 
     // What the machine tells, its agent's restart and its boot change nothing.
@@ -41,7 +41,7 @@ fn a_gpu_that_an_operator_took_out_comes_back_by_an_operator_alone() {
     health(&mut world, node, 0, GpuHealth::Ok);
     world.register(facts.clone());
     world.register(RegisterNode { boot_id: [9; 16], ..facts.clone() });
-    assert_eq!(told(&world, node)[0], out);
+    assert_eq!(gpu_health(&world, node)[0], out);
     let next = world.submit(one_gpu());
     let mut place = world.placement(next, &[node]);
     assert_eq!(place.parts[0].gpu_order, [1], "jobs get the other one");
@@ -51,10 +51,10 @@ fn a_gpu_that_an_operator_took_out_comes_back_by_an_operator_alone() {
     // Nor does its absence.
     health(&mut world, node, 0, GpuHealth::Gone);
     world.register(RegisterNode { boot_id: [10; 16], ..facts });
-    assert_eq!(told(&world, node)[0], out);
+    assert_eq!(gpu_health(&world, node)[0], out);
 
     assert_eq!(World::code(&world.run(admin(node, gpu, ""))), None);
-    assert_eq!(told(&world, node)[0], (GpuHealth::Ok, RELEASED.to_owned()));
+    assert_eq!(gpu_health(&world, node)[0], (GpuHealth::Ok, RELEASED.to_owned()));
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn one_gpu_is_sound_again_and_the_others_stay_out() {
     for gpu in [1, 2] {
         assert_eq!(World::code(&world.run(admin(node, facts.gpus[gpu].uuid, ""))), None);
     }
-    let healths: Vec<GpuHealth> = told(&world, node).into_iter().map(|(health, _)| health).collect();
+    let healths: Vec<GpuHealth> = gpu_health(&world, node).into_iter().map(|(health, _)| health).collect();
     assert_eq!(healths, [GpuHealth::Quarantined, GpuHealth::Ok, GpuHealth::Dirty]);
     for (node, reason) in [(node, "fans"), (node, ""), (NodeId(9), "fans")] {
         let refused = world.run(admin(node, GpuUuid([77; 16]), reason));
@@ -100,6 +100,6 @@ fn who_took_a_gpu_out_is_on_record() {
     for reason in ["odd results", ""] {
         world.run_as("oscar", None, admin(node, facts.gpus[1].uuid, reason));
     }
-    let acts: Vec<String> = world.state.acts(1, "").map(|(act, _)| format!("{}: {}", act.user, act.change)).collect();
+    let acts: Vec<String> = world.state.audit_entries(1, "").map(|(act, _)| format!("{}: {}", act.user, act.change)).collect();
     assert_eq!(acts, ["oscar: GPU 1 out of service (\"odd results\")", "oscar: GPU 1 is sound again"]);
 }

@@ -123,7 +123,7 @@ fn a_job_that_runs_once_ends_with_its_first_rank() {
     let mut world = World::new();
     let nodes = [world.register(machine("n1", 1, 1)).0, world.register(machine("n2", 2, 1)).0];
     let mut asked = job(on_nodes(2).gpus(1));
-    asked.body.attached = Some(Box::new(Attached { once: true, ..Attached::default() }));
+    asked.body.attached = Some(Box::new(Attachments { once: true, ..Attachments::default() }));
     let id = world.submit(asked);
     let token = world.place(id, &nodes).unwrap();
     for what in [PartReport::Prepared { port: 29_500 }, PartReport::Started { port: 29_500 }] {
@@ -491,7 +491,7 @@ fn numbers_that_the_api_refuses_are_refused_for_every_client() {
     let known = released.run(Command::SubmitJob(Box::new(high.clone())));
     assert_eq!(World::code(&known), None, "a log of the first release may hold it");
     high.spec.shape.ranks_per_node = 1_025;
-    high.spec.terms = Some(Box::new(spec::Terms { nice: -10_001, ..Default::default() }));
+    high.spec.terms = Some(Box::new(spec::JobOptions { nice: -10_001, ..Default::default() }));
     let Outcome::Rejected(rejection) = World::new().run(Command::SubmitJob(Box::new(high))) else { panic!() };
     assert_eq!(rejection.code, Code::InvalidSpec);
     for part in ["ranks_per_node is 1025, the limit is 1024", "retry.max is 1001", "nice is -10001"] {

@@ -3,7 +3,7 @@
 use crate::world::*;
 use statemachine::command::*;
 use statemachine::record::*;
-use statemachine::spec::Terms;
+use statemachine::spec::JobOptions;
 use statemachine::*;
 
 fn code<T>(answer: Result<T, Rejection>) -> Option<Code> {
@@ -26,7 +26,7 @@ fn a_job_whose_user_has_no_account_on_a_machine_goes_to_another_one() {
     refuse_account(&mut world, nodes[0], token);
     assert_eq!(world.shown(id), "PENDING", "it waits for no backoff");
     let task = world.task(id);
-    assert_eq!((task.used, task.excused_in_row), (Used { refused: 1, ..Used::default() }, 0));
+    assert_eq!((task.used, task.excused_in_row), (AttemptCounts { refused: 1, ..AttemptCounts::default() }, 0));
     assert!(task.avoid.is_empty(), "once the account is there, the machine is as good as others");
     assert!(world.state.nodes.get(&nodes[0]).unwrap().value.launch_fails.is_empty());
     let later = world.submit(one_gpu());
@@ -110,7 +110,7 @@ fn a_job_whose_directory_is_missing_on_a_machine_goes_to_another_one() {
     give_back(&mut world, nodes[0], token, lacking("directory /home/ada (inode 7)"));
     assert_eq!(world.shown(id), "PENDING", "it waits for no backoff");
     let task = world.task(id);
-    assert_eq!((task.used, task.excused_in_row), (Used { refused: 1, ..Used::default() }, 0));
+    assert_eq!((task.used, task.excused_in_row), (AttemptCounts { refused: 1, ..AttemptCounts::default() }, 0));
     assert!(world.state.nodes.get(&nodes[0]).unwrap().value.launch_fails.is_empty(), "others need no such directory");
     let (later, elsewhere) = (world.submit(in_dir("/home/ada")), world.submit(in_dir("/home/bob")));
     for job in [id, later] {
@@ -130,7 +130,7 @@ fn the_tasks_of_an_array_keep_off_a_machine_that_lacks_their_program() {
     let nodes = [world.register(machine("a", 1, 2)).0, world.register(machine("b", 2, 2)).0];
     let mut tasks = one_gpu();
     let array = Some(Array { ranges: vec![(0, 9)], throttle: 0 });
-    tasks.spec.terms = Some(Box::new(Terms { array, ..Terms::default() }));
+    tasks.spec.terms = Some(Box::new(JobOptions { array, ..JobOptions::default() }));
     let id = world.submit(tasks);
     let token = world.place(id, &nodes[..1]).unwrap();
     give_back(&mut world, nodes[0], token, lacking("program python3"));

@@ -1,11 +1,11 @@
 //! What operators bound for users, and what is changed of a job later: as stories.
 
 use crate::world::*;
-use statemachine::account::USER_PENDING;
+use statemachine::account::DEFAULT_MAX_PENDING_PER_USER;
 use statemachine::command::*;
 use statemachine::record::*;
-use statemachine::settings::LEASE_MS;
-use statemachine::spec::Terms;
+use statemachine::settings::DEFAULT_LEASE_TTL_MS;
+use statemachine::spec::JobOptions;
 use statemachine::*;
 
 fn answer(outcome: Outcome) -> Result<(), (Code, String)> {
@@ -87,8 +87,8 @@ fn jobs_that_ended_count_no_more_and_the_default_came_with_level_2() {
         world.submit(one_gpu());
         let owner = (TenantId(0), newest(&world).user);
         let mut state = world.state.clone();
-        state.index.live.insert(owner, u32::try_from(USER_PENDING).unwrap());
-        state.tenants.update(&owner.0, |tenant| tenant.live_jobs = USER_PENDING);
+        state.index.live.insert(owner, u32::try_from(DEFAULT_MAX_PENDING_PER_USER).unwrap());
+        state.tenants.update(&owner.0, |tenant| tenant.live_jobs = DEFAULT_MAX_PENDING_PER_USER);
         let body = Command::SubmitJob(Box::new(one_gpu()));
         let cmds = vec![Cmd { request: None, actor: "ada".into(), body }];
         let entry = Entry { level, clock_ms: 1_000, wall_ms: WALL0, salt: 1, cmds };
@@ -171,7 +171,7 @@ fn a_job_without_a_lease_has_the_sites() {
         job
     };
     submit(&mut world, "ada", plain()).unwrap();
-    assert_eq!(newest(&world).spec.lease_ttl_ms, LEASE_MS);
+    assert_eq!(newest(&world).spec.lease_ttl_ms, DEFAULT_LEASE_TTL_MS);
     let lease = |ms| SetPolicy { lease_ms: Some(ms), ..SetPolicy::default() };
     let (code, detail) = policy(&mut world, lease(60_000)).unwrap_err();
     assert_eq!((code, detail.as_str()), (Code::InvalidSpec, "lease_ms is 60000, must be 120000 to 86400000"));
@@ -258,7 +258,7 @@ fn a_later_time_limit_has_the_bounds_of_the_first() {
         .unwrap();
     let deadline_wall_ms = WALL0 + 71_000;
     let mut job = one_gpu();
-    job.spec.terms = Some(Box::new(Terms { deadline_wall_ms, ..Terms::default() }));
+    job.spec.terms = Some(Box::new(JobOptions { deadline_wall_ms, ..JobOptions::default() }));
     job.spec.limit_ms = 10_000;
     let id = world.submit(job);
     let mut code = |user: &str, command| World::code(&world.run_as(user, None, command));
@@ -282,7 +282,7 @@ fn an_arrays_later_time_limit_holds_for_tasks_that_start_from_then_on() {
     let (node, _) = world.register(machine("n1", 1, 8));
     let mut job = one_gpu();
     let array = Some(Array { ranges: vec![(0, 2)], throttle: 0 });
-    job.spec.terms = Some(Box::new(Terms { array, ..Terms::default() }));
+    job.spec.terms = Some(Box::new(JobOptions { array, ..JobOptions::default() }));
     let id = world.submit(job);
     world.place(id, &[node]).unwrap();
     answer(world.run(update(id, 60_000))).unwrap();

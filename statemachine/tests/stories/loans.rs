@@ -3,7 +3,7 @@
 use crate::world::*;
 use statemachine::command::*;
 use statemachine::federation::Federate;
-use statemachine::loans::{Ledger, Lend, TOKENS};
+use statemachine::loans::{Ledger, Lend, TOKENS_PER_LOAN};
 use statemachine::record::*;
 use statemachine::{JobId, NodeId, TaskKey, Token};
 
@@ -18,7 +18,7 @@ fn cluster(name: &str, id: u8, (other, other_id): (&str, u8)) -> World {
     let mut world = World::new();
     world.state.meta.cluster = [id; 16];
     world.run(Federate::Set { name: Some(name.into()), region: None }.into());
-    let place = Whereabouts { addresses: vec!["a:1".into()], ca: String::new() };
+    let place = PartnerEndpoints { addresses: vec!["a:1".into()], ca: String::new() };
     let partner = Partner::new([other_id; 16], PairKey([0; 16]), Vec::new(), place);
     world.run(Federate::Join { name: other.into(), partner }.into());
     world
@@ -95,7 +95,7 @@ fn a_guest_runs_on_the_partners_terms_with_homes_tokens_and_its_result_comes_hom
     let at_home = pair.home.state.job_view(job).expect("the job");
     assert_eq!((pair.home.shown(job), at_home.nodes), ("RUNNING".into(), vec!["berlin/b1".to_owned()]));
     let fence = pair.there.state.fencing_token(lease, &pair.there.state.leases.get(&lease).expect("a lease").value);
-    assert_eq!((at_home.task.token, pair.home.state.meta.token), (Some(fence), Token(TOKENS)));
+    assert_eq!((at_home.task.token, pair.home.state.meta.token), (Some(fence), Token(TOKENS_PER_LOAN)));
 
     pair.there.run(Command::Checkpoint { token: lease, path: "s3://runs/7".into(), step: 70 });
     pair.there.wait(60_000);
@@ -223,8 +223,8 @@ fn after_a_wrong_write_off_the_old_result_is_refused() {
 #[test]
 fn a_job_that_may_leave_names_nothing_of_one_cluster_alone() {
     let mut world = cluster("munich", 1, ("berlin", 2));
-    let mut code = |change: fn(&mut SubmitJob, &mut Abroad)| {
-        let (mut job, mut abroad) = (one_gpu(), Abroad::default());
+    let mut code = |change: fn(&mut SubmitJob, &mut FederationPolicy)| {
+        let (mut job, mut abroad) = (one_gpu(), FederationPolicy::default());
         change(&mut job, &mut abroad);
         job.spec.terms.get_or_insert_default().abroad = Some(Box::new(abroad));
         World::code(&world.run(Command::SubmitJob(Box::new(job))))
@@ -243,7 +243,7 @@ fn a_late_ledger_makes_no_partner_forget_a_cluster_that_home_has_joined() {
     let oldest = pair.ledger();
     pair.running(anywhere());
     let before = pair.ledger();
-    let place = Whereabouts { addresses: vec!["t:1".into()], ca: String::new() };
+    let place = PartnerEndpoints { addresses: vec!["t:1".into()], ca: String::new() };
     let partner = Partner::new([3; 16], PairKey([0; 16]), Vec::new(), place);
     pair.home.run(Federate::Join { name: "tokyo".into(), partner }.into());
     for ledger in [pair.ledger(), before, oldest] {

@@ -102,7 +102,7 @@ fn a_removed_replica_is_on_the_same_list() {
         assert_eq!(World::code(&world.run(Command::ShutOut(replica))), None, "a call may be repeated");
     }
     let removed = world.state.removed_machines.get(&OTHER).expect("it is listed");
-    assert!(removed.told().starts_with("replica 7 was removed"));
+    assert!(removed.rejection_message().starts_with("replica 7 was removed"));
     assert_eq!(world.state.index.removed_replicas.iter().collect::<Vec<_>>(), [&OTHER]);
 }
 

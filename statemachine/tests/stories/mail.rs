@@ -8,7 +8,7 @@ use statemachine::*;
 
 fn with(mut job: SubmitJob, types: &[MailType], to: &str) -> SubmitJob {
     let mail = Mail { types: types.iter().copied().collect(), to: to.into() };
-    job.body.attached = Some(Box::new(Attached { mail, ..Attached::default() }));
+    job.body.attached = Some(Box::new(Attachments { mail, ..Attachments::default() }));
     job
 }
 

@@ -3,7 +3,7 @@
 use crate::world::*;
 use statemachine::command::*;
 use statemachine::record::*;
-use statemachine::spec::Terms;
+use statemachine::spec::JobOptions;
 use statemachine::storage::{self, LogBounds, Window};
 use statemachine::*;
 
@@ -90,7 +90,7 @@ fn an_array_knows_which_tasks_failed_also_when_it_has_left_memory() {
     let mut job = one_gpu();
     job.spec.retry.max = 0;
     let array = Some(Array { ranges: vec![(0, 3), (7, 8)], throttle: 0 });
-    job.spec.terms = Some(Box::new(Terms { array, ..Terms::default() }));
+    job.spec.terms = Some(Box::new(JobOptions { array, ..JobOptions::default() }));
     let id = world.submit(job);
     let tokens: Vec<Token> = (0..5).map(|_| world.place(id, &[node]).expect("it fits")).collect();
     world.run(Command::CancelTasks { array: id, ranges: vec![(8, 8)] });
@@ -121,8 +121,8 @@ fn hours_in_which_no_wanted_job_ended_are_passed_over() {
         world.wait(world.state.meta.settings.linger_ms + 10);
         world.wait(4 * HOUR_MS);
     }
-    let persisted = image.write(world.state.cut()).expect("a working disk");
-    world.state.cut_written(&persisted);
+    let persisted = image.write(world.state.begin_flush()).expect("a working disk");
+    world.state.finish_flush(&persisted);
     let between = |since_h: i64, until_h: i64| {
         let at = |hours: i64| if hours == 0 { 0 } else { WALL0 + hours * 3_600_000 };
         let window = Window { since_ms: at(since_h), until_ms: at(until_h) };

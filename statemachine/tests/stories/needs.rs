@@ -7,18 +7,18 @@ use statemachine::record::*;
 use statemachine::spec::{After, AfterKind};
 use statemachine::*;
 
-fn change(world: &mut World, job: JobId, needs: NewNeeds) -> Result<(), Code> {
+fn change(world: &mut World, job: JobId, needs: RequirementsUpdate) -> Result<(), Code> {
     let update = UpdateJob { job, needs: Some(Box::new(needs)), ..UpdateJob::default() };
     World::code(&world.run(Command::UpdateJob(update))).map_or(Ok(()), Err)
 }
 
-fn in_all(count: u16) -> NewNeeds {
-    NewNeeds { gpus: Some(NewGpus::InAll { count, doublings: 0 }), ..NewNeeds::default() }
+fn in_all(count: u16) -> RequirementsUpdate {
+    RequirementsUpdate { gpus: Some(NewGpus::InAll { count, doublings: 0 }), ..RequirementsUpdate::default() }
 }
 
 fn behind(world: &mut World, job: JobId, parents: &[(AfterKind, JobId)]) -> Result<(), Code> {
     let after = parents.iter().map(|(kind, job)| After { kind: *kind, job: *job }).collect();
-    change(world, job, NewNeeds { after: Some(after), ..NewNeeds::default() })
+    change(world, job, RequirementsUpdate { after: Some(after), ..RequirementsUpdate::default() })
 }
 
 fn record(world: &World, id: JobId) -> Job {
@@ -36,7 +36,7 @@ fn a_job_with_other_gpus_keeps_its_place_and_starts_with_them() {
     let (id, _) = (world.submit(job(gpus(8))), world.submit(one_gpu()));
     let queue = |world: &World| world.state.index.queue.keys().copied().collect::<Vec<_>>();
     let (before, stale) = (queue(&world), world.placement(id, &[node]));
-    change(&mut world, id, NewNeeds { cores_per_rank: Some(2), mem_mib_per_rank: Some(512), ..in_all(5) }).unwrap();
+    change(&mut world, id, RequirementsUpdate { cores_per_rank: Some(2), mem_mib_per_rank: Some(512), ..in_all(5) }).unwrap();
     let shape = record(&world, id).spec.shape;
     assert_eq!((shape.nodes, shape.gpus(), shape.cores_per_rank, shape.mem_mib_per_rank), (1, 5, 2, 512));
     assert_eq!(queue(&world), before);
@@ -51,16 +51,16 @@ fn what_a_submission_is_refused_for_changes_nothing() {
     let mut world = World::new();
     let id = world.submit(job(on_nodes(2).ranks(2).gpus(2)));
     let before = record(&world, id);
-    let types = |name: &str, count| NewNeeds { gpu_types: Some(vec![name.into()]), ..in_all(count) };
-    let label = NewNeeds { labels: [("a".to_owned(), "x".repeat(200))].into(), ..NewNeeds::default() };
+    let types = |name: &str, count| RequirementsUpdate { gpu_types: Some(vec![name.into()]), ..in_all(count) };
+    let label = RequirementsUpdate { labels: [("a".to_owned(), "x".repeat(200))].into(), ..RequirementsUpdate::default() };
     for (needs, code) in [
         (in_all(5), Code::InvalidSpec),
         (types("no such", 4), Code::InvalidSpec),
         (types("h100", 0), Code::InvalidSpec),
         (label, Code::InvalidSpec),
-        (NewNeeds { ranks_per_node: Some(0), ..NewNeeds::default() }, Code::InvalidSpec),
-        (NewNeeds { gpus: Some(NewGpus::OnEach(200)), ..NewNeeds::default() }, Code::NeverFits),
-        (NewNeeds { cores_per_rank: Some(u16::MAX), ..NewNeeds::default() }, Code::NeverFits),
+        (RequirementsUpdate { ranks_per_node: Some(0), ..RequirementsUpdate::default() }, Code::InvalidSpec),
+        (RequirementsUpdate { gpus: Some(NewGpus::OnEach(200)), ..RequirementsUpdate::default() }, Code::NeverFits),
+        (RequirementsUpdate { cores_per_rank: Some(u16::MAX), ..RequirementsUpdate::default() }, Code::NeverFits),
     ] {
         assert_eq!(change(&mut world, id, needs.clone()), Err(code), "{needs:?}");
     }
@@ -77,7 +77,7 @@ fn what_a_submission_is_refused_for_changes_nothing() {
 fn a_batch_script_for_one_machine_stays_on_one() {
     let mut world = World::new();
     let mut script = one_gpu();
-    script.body.attached = Some(Box::new(Attached { slurm: true, ..Attached::default() }));
+    script.body.attached = Some(Box::new(Attachments { slurm: true, ..Attachments::default() }));
     let jobs = [world.submit(script), world.submit(one_gpu())];
     jobs.iter().for_each(|id| change(&mut world, *id, in_all(16)).unwrap());
     assert_eq!(jobs.map(|id| record(&world, id).spec.shape.nodes), [1, 0]);

@@ -2,7 +2,7 @@
 
 use crate::world::*;
 use statemachine::command::*;
-use statemachine::federation::{Federate, INVITATION_MS};
+use statemachine::federation::{Federate, INVITATION_TTL_MS};
 use statemachine::record::*;
 
 const SECRET: [u8; 32] = [4; 32];
@@ -15,8 +15,8 @@ fn named(name: &str) -> Federate {
     Federate::Set { name: Some(name.into()), region: None }
 }
 
-fn at(address: &str) -> Whereabouts {
-    Whereabouts { addresses: vec![address.into()], ca: String::new() }
+fn at(address: &str) -> PartnerEndpoints {
+    PartnerEndpoints { addresses: vec![address.into()], ca: String::new() }
 }
 
 fn partner(id: u8, key: u8) -> Partner {
@@ -50,7 +50,7 @@ fn an_invitation_admits_one_cluster_which_may_try_again_until_it_is_heard() {
 #[test]
 fn an_invitation_ends_after_an_hour_and_with_the_partner_that_used_it() {
     let mut world = inviting();
-    world.wait(INVITATION_MS);
+    world.wait(INVITATION_TTL_MS);
     assert_eq!(run(&mut world, admit("berlin", partner(101, 1))), Some(Code::InvitationRefused));
     assert_eq!(run(&mut world, Federate::Invite { secret: SECRET }), None);
     assert_eq!(run(&mut world, admit("berlin", partner(101, 1))), None);
@@ -85,7 +85,7 @@ fn a_cluster_keeps_its_name_while_it_has_partners() {
     assert_eq!(run(&mut world, Federate::Leave { name: "berlin".into() }), None);
     assert_eq!(run(&mut world, named("berlin")), None);
     let told: Vec<String> =
-        world.state.acts(2, "").map(|(act, _)| format!("{}: {}", act.subject, act.change)).collect();
+        world.state.audit_entries(2, "").map(|(act, _)| format!("{}: {}", act.subject, act.change)).collect();
     let wanted = [
         "partner berlin: joined by an invitation, at b1:7401",
         "cluster: region \"\" -> \"eu\"",

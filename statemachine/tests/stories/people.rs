@@ -76,7 +76,7 @@ fn only_admins_give_roles() {
 fn newcomers_are_users_unless_an_admin_says_otherwise() {
     let mut world = secure();
     assert_eq!(world.state.role_of("ada"), Role::User);
-    world.run_as("carol", None, set(people::NEWCOMERS, Role::None));
+    world.run_as("carol", None, set(people::DEFAULT_ROLE_KEY, Role::None));
     assert_eq!((world.state.role_of("ada"), world.state.role_of("oscar")), (Role::None, Role::Operator));
     assert_eq!(world.state.role_of("root"), Role::Admin);
 }
@@ -192,7 +192,7 @@ fn strangers_to_a_job_see_neither_its_command_nor_its_last_words() {
     let state = &world.state;
     let record = &state.jobs.get(&id).expect("in memory").value;
     let told = |reader: Option<Reader<'_>>| {
-        let seen = state.seen(reader, record, state.body(id), Some(world.task(id)));
+        let seen = state.redacted(reader, record, state.body(id), Some(world.task(id)));
         let key = Keyspace::new(state).seen_by(reader).get(&format!("/jobs/{id}")).expect("its key");
         let key = keyspace::text(key.value);
         assert!(key.contains("\"user\":\"ada\"") && key.contains("\"tenant\":\"robots\""), "{key}");
@@ -262,7 +262,7 @@ fn a_token_that_ended_is_kept_for_a_while() {
 fn a_machine_that_vouches_for_its_accounts_comes_by_an_invitation_and_does_not_return_by_it() {
     let mut world = secure();
     let (secret, key) = ([9; 32], [6; 32]);
-    world.run_as("carol", None, set(people::NEWCOMERS, Role::None));
+    world.run_as("carol", None, set(people::DEFAULT_ROLE_KEY, Role::None));
     let admitted = token("login1", people::ACCOUNTS, Role::User);
     assert_eq!(World::code(&world.run_as("ada", None, admitted.clone())), Some(Code::RoleNeeded));
     let invite = Command::Invite(invitation::Invite { secret, replica: false, lasts_ms: HOUR_MS });

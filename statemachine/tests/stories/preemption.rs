@@ -19,7 +19,7 @@ fn site() -> (World, NodeId) {
     (world, node)
 }
 
-fn of(class: &str, gpus: u16) -> SubmitJob {
+fn job_in_class(class: &str, gpus: u16) -> SubmitJob {
     SubmitJob { priority_class: class.into(), ..job(on_nodes(1).gpus(gpus)) }
 }
 
@@ -43,9 +43,9 @@ fn drain(world: &mut World, node: NodeId, token: Token) {
 #[test]
 fn room_is_made_kept_and_taken_and_the_victim_waits_where_it_waited() {
     let (mut world, node) = site();
-    let (victim, token) = start(&mut world, node, of("low", 4));
+    let (victim, token) = start(&mut world, node, job_in_class("low", 4));
     let seq = world.state.jobs.get(&victim).unwrap().value.seq;
-    let urgent = world.submit(of("high", 2));
+    let urgent = world.submit(job_in_class("high", 2));
     world.wait(9_500);
     assert!(matches!(world.preempt(urgent, &[token], &[node]), Outcome::Done(_)));
     assert_eq!((world.shown(victim).as_str(), world.shown(urgent).as_str()), ("PREEMPTED", "PENDING"));
@@ -59,13 +59,13 @@ fn room_is_made_kept_and_taken_and_the_victim_waits_where_it_waited() {
 
     // The victim, like every other job, finds only what is not kept.
     assert_eq!(world.place(victim, &[node]).unwrap_err().code, Code::Claimed);
-    let small = world.submit(of("low", 2));
+    let small = world.submit(job_in_class("low", 2));
     assert_eq!(world.place(small, &[node]).unwrap_err().code, Code::Claimed);
     let beside = world.placement(small, &[node]);
     let mine = world.state.claims.get(&TaskKey::only(urgent)).unwrap().parts[0].gpu_order.clone();
     let others: Vec<u8> = (0..4).filter(|slot| !mine.contains(slot)).collect();
-    let part = PlacePart { gpu_order: others, cores_by_numa: vec![0, 8], ..beside.parts[0].clone() };
-    assert!(world.plan(vec![Place { parts: vec![part], ..beside }])[0].is_ok());
+    let part = PlacementPart { gpu_order: others, cores_by_numa: vec![0, 8], ..beside.parts[0].clone() };
+    assert!(world.plan(vec![TaskPlacement { parts: vec![part], ..beside }])[0].is_ok());
     let mut place = world.placement(urgent, &[node]);
     place.parts[0].gpu_order = mine;
     assert!(world.plan(vec![place])[0].is_ok());
@@ -87,8 +87,8 @@ fn only_a_higher_class_that_preempts_ends_a_lower_one_that_is_preemptible() {
         ("low", "", false),
     ];
     for (victim, preemptor, may) in cases {
-        let (id, token) = start(&mut world, node, of(victim, 4));
-        let waits = world.submit(of(preemptor, 4));
+        let (id, token) = start(&mut world, node, job_in_class(victim, 4));
+        let waits = world.submit(job_in_class(preemptor, 4));
         let outcome = world.preempt(waits, &[token], &[node]);
         assert_eq!(matches!(outcome, Outcome::Done(_)), may, "{preemptor:?} over {victim:?}: {outcome:?}");
         assert!(may || World::code(&outcome) == Some(Code::VictimProtected), "{outcome:?}");
@@ -102,9 +102,9 @@ fn only_a_higher_class_that_preempts_ends_a_lower_one_that_is_preemptible() {
 fn a_refusal_changes_nothing_and_names_the_reason() {
     let (mut world, node) = site();
     policy(&mut world, SetPolicy { min_run_ms: Some(60_000), ..SetPolicy::default() });
-    let (_, token) = start(&mut world, node, of("low", 2));
-    let (_, other) = start(&mut world, node, of("low", 2));
-    let urgent = world.submit(of("high", 2));
+    let (_, token) = start(&mut world, node, job_in_class("low", 2));
+    let (_, other) = start(&mut world, node, job_in_class("low", 2));
+    let urgent = world.submit(job_in_class("high", 2));
     let refused = |world: &mut World, victims: &[Token]| {
         let digest = world.state.digest();
         let outcome = world.preempt(urgent, victims, &[node]);
@@ -127,8 +127,8 @@ fn a_refusal_changes_nothing_and_names_the_reason() {
 fn a_claim_ends_with_its_time_with_a_cancel_and_with_a_hold() {
     for end in 0..3 {
         let (mut world, node) = site();
-        let (victim, token) = start(&mut world, node, of("low", 4));
-        let urgent = world.submit(of("high", 4));
+        let (victim, token) = start(&mut world, node, job_in_class("low", 4));
+        let urgent = world.submit(job_in_class("high", 4));
         assert!(matches!(world.preempt(urgent, &[token], &[node]), Outcome::Done(_)));
         drain(&mut world, node, token);
         match end {
@@ -152,13 +152,13 @@ fn a_gang_ends_whole_and_its_other_machine_is_anybodys() {
     let (second, _) = world.register(machine("n2", 2, 4));
     let gang = world.submit(SubmitJob { priority_class: "low".into(), ..job(on_nodes(2).gpus(4)) });
     let token = world.place(gang, &[first, second]).unwrap();
-    let urgent = world.submit(of("high", 4));
+    let urgent = world.submit(job_in_class("high", 4));
     assert!(matches!(world.preempt(urgent, &[token], &[second]), Outcome::Done(_)));
     for node in [first, second] {
         world.report(node, token, PartReport::Released).unwrap();
     }
     assert!(world.task(gang).attempts.back().unwrap().text.ends_with("nothing was lost, it had not started"));
-    let small = world.submit(of("low", 4));
+    let small = world.submit(job_in_class("low", 4));
     assert_eq!(world.place(small, &[second]).unwrap_err().code, Code::Claimed);
     assert!(world.place(small, &[first]).is_ok());
     assert!(world.place(urgent, &[second]).is_ok());
@@ -167,7 +167,7 @@ fn a_gang_ends_whole_and_its_other_machine_is_anybodys() {
 #[test]
 fn a_checkpoint_lowers_the_loss_of_its_attempt_and_a_stale_token_records_none() {
     let (mut world, node) = site();
-    let (victim, token) = start(&mut world, node, of("low", 4));
+    let (victim, token) = start(&mut world, node, job_in_class("low", 4));
     world.wait(100_000);
     let record = |path: &str| Command::Checkpoint { token, path: path.into(), step: 7 };
     assert!(matches!(world.run(record("/ckpt/7")), Outcome::Done(_)));
@@ -176,7 +176,7 @@ fn a_checkpoint_lowers_the_loss_of_its_attempt_and_a_stale_token_records_none() 
     assert_eq!(world.state.loss(&lease).gpu_ms, 20_000);
     assert_eq!(World::code(&world.run(record(""))), Some(Code::InvalidSpec));
     assert_eq!(World::code(&world.run(record(&"x".repeat(1_025)))), Some(Code::InvalidSpec));
-    let urgent = world.submit(of("high", 4));
+    let urgent = world.submit(job_in_class("high", 4));
     assert!(matches!(world.preempt(urgent, &[token], &[node]), Outcome::Done(_)));
     // Told to end, it saves what it has.
     world.wait(1_000);
@@ -211,7 +211,7 @@ fn a_tenant_takes_its_guarantee_back_from_who_borrows_and_never_what_is_anothers
     let (mut world, node) = site();
     tenant(&mut world, "a", 2);
     tenant(&mut world, "b", 2);
-    let of = |tenant: &str, class: &str| SubmitJob { tenant: tenant.into(), ..of(class, 1) };
+    let of = |tenant: &str, class: &str| SubmitJob { tenant: tenant.into(), ..job_in_class(class, 1) };
     let held: Vec<(JobId, Token)> = (0..4).map(|_| start(&mut world, node, of("b", ""))).collect();
     // Two of the four are borrowed.
     let own: Vec<JobId> = (0..3).map(|_| world.submit(of("a", ""))).collect();
@@ -235,7 +235,7 @@ fn a_guarantee_ends_a_job_that_borrows_though_its_tenant_falls_below_its_own() {
     let (mut world, node) = site();
     tenant(&mut world, "a", 2);
     tenant(&mut world, "b", 2);
-    let of = |tenant: &str, class: &str, gpus| SubmitJob { tenant: tenant.into(), ..of(class, gpus) };
+    let of = |tenant: &str, class: &str, gpus| SubmitJob { tenant: tenant.into(), ..job_in_class(class, gpus) };
     let (_, large) = start(&mut world, node, of("b", "low", 4));
     let urgent = world.submit(of("default", "top", 1));
     let refused = world.preempt(urgent, &[large], &[node]);
@@ -248,7 +248,7 @@ fn a_guarantee_ends_a_job_that_borrows_though_its_tenant_falls_below_its_own() {
 fn who_made_room_does_not_take_it_back_from_a_tenant_that_borrows_by_then() {
     let (mut world, node) = site();
     tenant(&mut world, "a", 2);
-    let of = |tenant: &str, class: &str, gpus| SubmitJob { tenant: tenant.into(), ..of(class, gpus) };
+    let of = |tenant: &str, class: &str, gpus| SubmitJob { tenant: tenant.into(), ..job_in_class(class, gpus) };
     let (top, token) = start(&mut world, node, of("default", "top", 1));
     let (filler, rest) = start(&mut world, node, of("default", "", 3));
     let own = world.submit(of("a", "low", 1));
@@ -277,7 +277,7 @@ proptest! {
         for nth in 0..9u16 {
             let class = ["low", "high", "top"][usize::from(nth % 3)];
             let tenant = ["default", "a"][usize::from(nth / 3 % 2)];
-            jobs.push(world.submit(SubmitJob { tenant: tenant.into(), ..of(class, 1 + nth % 2) }));
+            jobs.push(world.submit(SubmitJob { tenant: tenant.into(), ..job_in_class(class, 1 + nth % 2) }));
         }
         let mut ended_by: Vec<(JobId, JobId)> = Vec::new();
         for (job, victim, what) in tries {
@@ -314,7 +314,7 @@ fn a_tenants_own_jobs_make_room_under_its_limit_and_what_they_leave_is_kept() {
     let limit_gpus = Some(Some(2));
     let set = SetTenant { name: "lab".into(), create: true, limit_gpus, ..SetTenant::default() };
     assert!(matches!(world.run(Command::SetTenant(Box::new(set))), Outcome::Done(_)));
-    let of = |tenant: &str, class: &str, gpus| SubmitJob { tenant: tenant.into(), ..of(class, gpus) };
+    let of = |tenant: &str, class: &str, gpus| SubmitJob { tenant: tenant.into(), ..job_in_class(class, gpus) };
     let (empty, _) = world.register(machine("n2", 2, 1));
     let (_, others) = start(&mut world, node, of("default", "low", 1));
     let (_, first) = start(&mut world, node, of("lab", "low", 1));

@@ -2,7 +2,7 @@
 
 use statemachine::command::*;
 use statemachine::record::*;
-use statemachine::spec::{Shape, Terms};
+use statemachine::spec::{Shape, JobOptions};
 use statemachine::*;
 
 use crate::world::*;
@@ -151,7 +151,7 @@ fn an_incomplete_gang_runs_again_from_its_newest_checkpoint() {
 fn an_array_goes_on_after_the_tasks_that_ran_since_the_backup() {
     let mut array = one_gpu();
     array.spec.terms =
-        Some(Terms { array: Some(Array { ranges: vec![(0, 9)], throttle: 2 }), ..Terms::default() }.into());
+        Some(JobOptions { array: Some(Array { ranges: vec![(0, 9)], throttle: 2 }), ..JobOptions::default() }.into());
     let (mut world, id) = site(array);
     restore(&mut world);
     let task = |n, code| PastPart { attempt: 1, ..attempt(id.nth_task(n), n + 1, code) };

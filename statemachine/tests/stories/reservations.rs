@@ -3,7 +3,7 @@
 use crate::world::*;
 use statemachine::command::*;
 use statemachine::record::*;
-use statemachine::spec::{JobSpec, Terms};
+use statemachine::spec::{JobSpec, JobOptions};
 use statemachine::*;
 
 const MIN: u64 = 60_000;
@@ -44,7 +44,7 @@ fn limited(minutes: u64) -> SubmitJob {
 
 fn inside(name: &str) -> SubmitJob {
     let mut job = one_gpu();
-    job.spec.terms = Some(Box::new(Terms { reservation: name.into(), ..Terms::default() }));
+    job.spec.terms = Some(Box::new(JobOptions { reservation: name.into(), ..JobOptions::default() }));
     job
 }
 
@@ -114,15 +114,15 @@ fn a_reservation_is_for_jobs_that_name_it_and_may() {
     wide.spec.shape.nodes = 2;
     assert_eq!(refused(world.run(Command::SubmitJob(Box::new(wide)))), Some(Code::NeverFits));
 
-    let with = |terms: Terms| {
-        let terms = Some(Box::new(Terms { reservation: "demo".into(), ..terms }));
+    let with = |terms: JobOptions| {
+        let terms = Some(Box::new(JobOptions { reservation: "demo".into(), ..terms }));
         let spec = JobSpec { terms, ..inside("demo").spec };
         Command::SubmitJob(Box::new(SubmitJob { tenant: "vision".into(), spec, ..inside("demo") }))
     };
     let end_wall_ms = WALL0 + 11 * MIN as i64;
-    let late = with(Terms { begin_wall_ms: end_wall_ms, ..Terms::default() });
+    let late = with(JobOptions { begin_wall_ms: end_wall_ms, ..JobOptions::default() });
     assert_eq!(refused(world.run(late)), Some(Code::InvalidSpec), "it begins after the window");
-    let soon = with(Terms { deadline_wall_ms: WALL0 + MIN as i64 - 1, ..Terms::default() });
+    let soon = with(JobOptions { deadline_wall_ms: WALL0 + MIN as i64 - 1, ..JobOptions::default() });
     assert_eq!(refused(world.run(soon)), Some(Code::DeadlineTooSoon), "the window begins after its deadline");
 
     assert_eq!(code(world.place(job, &[node])), Some(Code::Reserved), "it has not begun");

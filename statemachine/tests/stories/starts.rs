@@ -3,7 +3,7 @@
 use super::cancel_tasks::{array, cancel, end, start};
 use crate::world::*;
 use statemachine::command::*;
-use statemachine::spec::{After, AfterKind, Terms};
+use statemachine::spec::{After, AfterKind, JobOptions};
 use statemachine::*;
 
 const AT_ONCE: AfterKind = AfterKind::Started { delay_ms: 0 };
@@ -12,7 +12,7 @@ const LATER: AfterKind = AfterKind::Started { delay_ms: 60_000 };
 fn behind(parents: &[(AfterKind, JobId)]) -> SubmitJob {
     let mut job = one_gpu();
     let after = parents.iter().map(|(kind, job)| After { kind: *kind, job: *job }).collect();
-    job.spec.terms = Some(Box::new(Terms { after, ..Terms::default() }));
+    job.spec.terms = Some(Box::new(JobOptions { after, ..JobOptions::default() }));
     job
 }
 

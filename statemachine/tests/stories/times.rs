@@ -4,10 +4,10 @@ use crate::world::*;
 use statemachine::command::*;
 use statemachine::record::*;
 use statemachine::settings::Settings;
-use statemachine::spec::{After, AfterKind, Terms};
+use statemachine::spec::{After, AfterKind, JobOptions};
 use statemachine::*;
 
-fn with(terms: Terms) -> SubmitJob {
+fn with(terms: JobOptions) -> SubmitJob {
     let mut job = one_gpu();
     job.spec.terms = Some(Box::new(terms));
     job
@@ -15,7 +15,7 @@ fn with(terms: Terms) -> SubmitJob {
 
 fn after(parents: &[(AfterKind, JobId)]) -> SubmitJob {
     let after = parents.iter().map(|(kind, job)| After { kind: *kind, job: *job }).collect();
-    with(Terms { after, ..Terms::default() })
+    with(JobOptions { after, ..JobOptions::default() })
 }
 
 fn refused(world: &mut World, job: SubmitJob) -> (Code, String) {
@@ -48,7 +48,7 @@ fn a_job_does_not_start_before_its_begin_time_and_wall_time_alone_brings_it() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 1));
     let begin_wall_ms = WALL0 + 61_000;
-    let id = world.submit(with(Terms { begin_wall_ms, ..Terms::default() }));
+    let id = world.submit(with(JobOptions { begin_wall_ms, ..JobOptions::default() }));
     assert_eq!(world.place(id, &[node]).map_err(|no| no.code), Err(Code::TaskGone));
     assert_eq!((world.state.next_due_wall_ms(), world.state.next_due_ms()), (Some(begin_wall_ms), None));
     world.wait(59_999);
@@ -61,7 +61,7 @@ fn a_job_does_not_start_before_its_begin_time_and_wall_time_alone_brings_it() {
 #[test]
 fn a_wall_clock_that_goes_back_takes_no_begin_back() {
     let mut world = World::new();
-    world.submit(with(Terms { begin_wall_ms: WALL0 + 2_000, ..Terms::default() }));
+    world.submit(with(JobOptions { begin_wall_ms: WALL0 + 2_000, ..JobOptions::default() }));
     world.wait(1_000);
     let back = Entry { level: LEVEL, clock_ms: world.clock_ms, wall_ms: WALL0 - 999, salt: 1, cmds: Vec::new() };
     world.state.apply(&back).unwrap();
@@ -72,7 +72,7 @@ fn a_wall_clock_that_goes_back_takes_no_begin_back() {
 #[test]
 fn a_deadline_that_can_not_be_kept_is_refused_with_the_numbers() {
     let mut world = World::new();
-    let mut job = with(Terms { deadline_wall_ms: WALL0 + 60_000, ..Terms::default() });
+    let mut job = with(JobOptions { deadline_wall_ms: WALL0 + 60_000, ..JobOptions::default() });
     job.spec.limit_ms = 59_001;
     let (code, detail) = refused(&mut world, job.clone());
     assert_eq!(code, Code::DeadlineTooSoon);
@@ -80,14 +80,14 @@ fn a_deadline_that_can_not_be_kept_is_refused_with_the_numbers() {
     job.spec.limit_ms = 59_000;
     world.submit(job);
     let begin_wall_ms = WALL0 + 60_001;
-    let late = with(Terms { begin_wall_ms, deadline_wall_ms: WALL0 + 60_000, ..Terms::default() });
+    let late = with(JobOptions { begin_wall_ms, deadline_wall_ms: WALL0 + 60_000, ..JobOptions::default() });
     assert_eq!(refused(&mut world, late).0, Code::DeadlineTooSoon);
 }
 
 #[test]
 fn a_job_that_waits_until_it_is_too_late_is_cancelled_with_the_reason() {
     let mut world = World::new();
-    let mut job = with(Terms { deadline_wall_ms: WALL0 + 60_000, ..Terms::default() });
+    let mut job = with(JobOptions { deadline_wall_ms: WALL0 + 60_000, ..JobOptions::default() });
     job.spec.limit_ms = 10_000;
     let id = world.submit(job);
     world.wait(48_999);
@@ -101,7 +101,7 @@ fn a_job_that_waits_until_it_is_too_late_is_cancelled_with_the_reason() {
 fn an_attempt_runs_over_its_deadline_and_is_not_tried_again_after_it() {
     let mut world = World::new();
     let (node, _) = world.register(machine("n1", 1, 1));
-    let id = world.submit(with(Terms { deadline_wall_ms: WALL0 + 60_000, ..Terms::default() }));
+    let id = world.submit(with(JobOptions { deadline_wall_ms: WALL0 + 60_000, ..JobOptions::default() }));
     let token = world.place(id, &[node]).unwrap();
     world.wait(90_000);
     assert_eq!(world.shown(id), "STARTING");

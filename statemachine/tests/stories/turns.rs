@@ -21,7 +21,7 @@ fn site() -> (World, NodeId) {
     (world, node)
 }
 
-fn of(class: &str, tenant: &str, limit_ms: u64) -> SubmitJob {
+fn job_in_class(class: &str, tenant: &str, limit_ms: u64) -> SubmitJob {
     let mut submit = SubmitJob { priority_class: class.into(), ..job(gpus(4)) };
     if !tenant.is_empty() {
         submit.tenant = tenant.into();
@@ -31,7 +31,7 @@ fn of(class: &str, tenant: &str, limit_ms: u64) -> SubmitJob {
 }
 
 fn unlimited() -> SubmitJob {
-    of("low", "", 0)
+    job_in_class("low", "", 0)
 }
 
 fn policy(world: &mut World, set: SetPolicy) {
@@ -112,12 +112,12 @@ fn a_job_that_gave_its_place_has_had_its_turn_whatever_end_its_machine_tells() {
 fn a_limit_another_priority_and_one_that_makes_no_room_take_no_turns() {
     let cases = [
         (unlimited(), unlimited(), true),
-        (of("low", "", 3_600 * SECOND), unlimited(), false),
-        (unlimited(), of("low", "", 3_600 * SECOND), false),
-        (of("kept", "", 0), unlimited(), false),
-        (unlimited(), of("kept", "", 0), false),
-        (of("higher", "", 0), unlimited(), false),
-        (unlimited(), of("higher", "", 0), false),
+        (job_in_class("low", "", 3_600 * SECOND), unlimited(), false),
+        (unlimited(), job_in_class("low", "", 3_600 * SECOND), false),
+        (job_in_class("kept", "", 0), unlimited(), false),
+        (unlimited(), job_in_class("kept", "", 0), false),
+        (job_in_class("higher", "", 0), unlimited(), false),
+        (unlimited(), job_in_class("higher", "", 0), false),
     ];
     for (nth, (held, asks, may)) in cases.into_iter().enumerate() {
         let (mut world, node) = site();
@@ -193,7 +193,7 @@ fn another_tenant_gives_no_more_than_what_it_has_borrowed() {
             submit.spec.shape.gpus_per_rank = 2;
             submit
         };
-        let held = [0; 2].map(|_| start(&mut world, node, half(of("low", holder, 0))).1);
+        let held = [0; 2].map(|_| start(&mut world, node, half(job_in_class("low", holder, 0))).1);
         world.wait(60 * SECOND);
         // Nothing is guaranteed to the tenant of the young jobs: nothing is theirs to take back.
         let took = held.map(|token| {

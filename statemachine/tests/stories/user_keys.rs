@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use statemachine::command::*;
-use statemachine::keyspace::{Keyspace, Kv, Span};
+use statemachine::keyspace::{Keyspace, Kv, KeyRange};
 use statemachine::settings::Settings;
-use statemachine::user_keys::{Compare, KeyOp, Operand, Relation, Txn, TxnReply, USERS};
+use statemachine::user_keys::{Compare, KeyOp, Operand, Relation, Txn, TxnReply, USER_PREFIX};
 use statemachine::*;
 
 use crate::world::*;
@@ -14,7 +14,7 @@ fn put(key: &str, value: &str) -> KeyOp {
 }
 
 fn in_session(key: &str, value: &str, session: u64) -> KeyOp {
-    let (key, value) = (format!("{USERS}{key}"), Some(Bytes::copy_from_slice(value.as_bytes())));
+    let (key, value) = (format!("{USER_PREFIX}{key}"), Some(Bytes::copy_from_slice(value.as_bytes())));
     KeyOp::Put { key, value, session: Some(SessionId(session)) }
 }
 
@@ -31,28 +31,28 @@ fn run_txn(world: &mut World, txn: Txn) -> Result<TxnReply, Code> {
 }
 
 /// `a=1` for each key.
-fn told<'a>(kvs: impl IntoIterator<Item = &'a Kv>) -> String {
-    let one = |kv: &Kv| format!("{}={}", kv.key.trim_start_matches(USERS), keyspace::text(kv.value.clone()));
+fn format_kvs<'a>(kvs: impl IntoIterator<Item = &'a Kv>) -> String {
+    let one = |kv: &Kv| format!("{}={}", kv.key.trim_start_matches(USER_PREFIX), keyspace::text(kv.value.clone()));
     kvs.into_iter().map(one).collect::<Vec<_>>().join(" ")
 }
 
 fn all(world: &World) -> Vec<Kv> {
-    keyspace::range(&world.state, USERS, usize::MAX, None).0
+    keyspace::range(&world.state, USER_PREFIX, usize::MAX, None).0
 }
 
 #[test]
 fn a_key_counts_its_changes_and_begins_anew_after_its_deletion() {
     let mut world = World::new();
-    let reply = run(&mut world, vec![put("a", "1"), put("b", "1"), KeyOp::Get(Span::below(USERS))]).unwrap();
-    assert_eq!((reply.succeeded, reply.rev, told(&reply.found[2])), (true, Revision(1), "a=1 b=1".into()));
-    assert_eq!(told(&run(&mut world, vec![put("a", "2")]).unwrap().found[0]), "a=1");
+    let reply = run(&mut world, vec![put("a", "1"), put("b", "1"), KeyOp::Get(KeyRange::below(USER_PREFIX))]).unwrap();
+    assert_eq!((reply.succeeded, reply.rev, format_kvs(&reply.found[2])), (true, Revision(1), "a=1 b=1".into()));
+    assert_eq!(format_kvs(&run(&mut world, vec![put("a", "2")]).unwrap().found[0]), "a=1");
     let lives = |world: &World| -> Vec<_> {
         all(world).into_iter().map(|kv| (kv.create_rev.0, kv.mod_rev.0, kv.version)).collect()
     };
     assert_eq!(lives(&world), [(1, 2, 2), (1, 1, 1)]);
-    let gone = run(&mut world, vec![KeyOp::Delete(Span::below(USERS))]).unwrap();
-    assert_eq!((told(&gone.found[0]), gone.rev), ("a=2 b=1".into(), Revision(3)));
-    let nothing = run(&mut world, vec![KeyOp::Delete(Span::below(USERS))]).unwrap();
+    let gone = run(&mut world, vec![KeyOp::Delete(KeyRange::below(USER_PREFIX))]).unwrap();
+    assert_eq!((format_kvs(&gone.found[0]), gone.rev), ("a=2 b=1".into(), Revision(3)));
+    let nothing = run(&mut world, vec![KeyOp::Delete(KeyRange::below(USER_PREFIX))]).unwrap();
     assert_eq!((nothing.found[0].len(), nothing.rev), (0, Revision(3)), "nothing changed");
     run(&mut world, vec![put("a", "3")]).unwrap();
     assert_eq!(lives(&world), [(4, 4, 1)]);
@@ -62,18 +62,18 @@ fn a_key_counts_its_changes_and_begins_anew_after_its_deletion() {
 fn a_transaction_does_one_thing_or_the_other() {
     let mut world = World::new();
     let is_absent = |key: &str| Compare {
-        span: Span::one(&format!("{USERS}{key}")),
+        span: KeyRange::one(&format!("{USER_PREFIX}{key}")),
         is: Relation::Equal,
         to: Operand::CreateRevision(0),
     };
     let take = |by: &str| Txn {
         compares: vec![is_absent("lock")],
         then: vec![put("lock", by)],
-        otherwise: vec![KeyOp::Get(Span::one(&format!("{USERS}lock")))],
+        otherwise: vec![KeyOp::Get(KeyRange::one(&format!("{USER_PREFIX}lock")))],
     };
     assert!(run_txn(&mut world, take("ada")).unwrap().succeeded);
     let late = run_txn(&mut world, take("bob")).unwrap();
-    assert_eq!((late.succeeded, told(&late.found[0])), (false, "lock=ada".into()));
+    assert_eq!((late.succeeded, format_kvs(&late.found[0])), (false, "lock=ada".into()));
     run(&mut world, vec![put("m", "5")]).unwrap();
     for (is, to, holds) in [
         (Relation::Greater, Operand::Value("4".into()), true),
@@ -82,11 +82,11 @@ fn a_transaction_does_one_thing_or_the_other() {
         (Relation::NotEqual, Operand::ModRevision(2), false),
         (Relation::Equal, Operand::Session(0), true),
     ] {
-        let compare = Compare { span: Span::one(&format!("{USERS}m")), is, to };
+        let compare = Compare { span: KeyRange::one(&format!("{USER_PREFIX}m")), is, to };
         let txn = Txn { compares: vec![compare.clone()], ..Txn::default() };
         assert_eq!(run_txn(&mut world, txn).unwrap().succeeded, holds, "{compare:?}");
     }
-    let none = Compare { span: Span::one("/user/none"), is: Relation::NotEqual, to: Operand::Value("4".into()) };
+    let none = Compare { span: KeyRange::one("/user/none"), is: Relation::NotEqual, to: Operand::Value("4".into()) };
     let txn = Txn { compares: vec![none], ..Txn::default() };
     assert!(!run_txn(&mut world, txn).unwrap().succeeded, "a missing key has no value to compare");
 }
@@ -103,12 +103,12 @@ fn keys_end_with_their_session() {
     assert!(world.state.keys_of_session(SessionId(2)).is_empty());
     let before = world.state.meta.rev;
     world.run(Command::EndSession { session: SessionId(1) });
-    assert_eq!(told(&all(&world)), "c=1");
+    assert_eq!(format_kvs(&all(&world)), "c=1");
     let keys = Keyspace::new(&world.state);
     let events = world.state.events_since(before).expect("kept");
-    let changes: Vec<_> = events.flat_map(|event| keys.changes(event, &Span::below("/"))).collect();
+    let changes: Vec<_> = events.flat_map(|event| keys.changes(event, &KeyRange::below("/"))).collect();
     assert!(changes.iter().all(|change| change.now.is_none()), "{changes:?}");
-    assert_eq!(told(changes.iter().filter_map(|change| change.before.as_ref())), "a=1 b=2");
+    assert_eq!(format_kvs(changes.iter().filter_map(|change| change.before.as_ref())), "a=1 b=2");
     assert_eq!(run(&mut world, vec![in_session("a", "1", 1)]), Err(Code::SessionUnknown));
 }
 
@@ -121,17 +121,17 @@ fn what_can_not_be_written_changes_nothing() {
     for (ops, code) in [
         (vec![put("b", "1"), outside], Code::InvalidSpec),
         (vec![put("b", "1"), put("b", "2")], Code::InvalidSpec),
-        (vec![KeyOp::Delete(Span::below(USERS)), put("b", "2")], Code::InvalidSpec),
+        (vec![KeyOp::Delete(KeyRange::below(USER_PREFIX)), put("b", "2")], Code::InvalidSpec),
         (vec![put(&"k".repeat(600), "1")], Code::InvalidSpec),
         (vec![put("b", "1"), keep("/user/none")], Code::NotFound),
         (vec![put("b", &"v".repeat((3 << 19) + 1))], Code::Limit),
-        (vec![KeyOp::Get(Span::below(USERS)); 129], Code::Limit),
+        (vec![KeyOp::Get(KeyRange::below(USER_PREFIX)); 129], Code::Limit),
     ] {
         assert_eq!(run(&mut world, ops), Err(code));
     }
-    assert_eq!((told(&all(&world)), world.state.meta.rev), ("a=1".into(), Revision(1)));
+    assert_eq!((format_kvs(&all(&world)), world.state.meta.rev), ("a=1".into(), Revision(1)));
     run(&mut world, vec![keep("/user/a")]).unwrap();
-    assert_eq!(told(&all(&world)), "a=1");
+    assert_eq!(format_kvs(&all(&world)), "a=1");
 }
 
 #[test]
@@ -142,8 +142,8 @@ fn an_earlier_revision_is_read_as_far_as_the_events_tell() {
     }
     let as_of = |rev| {
         let keys = Keyspace::new(&world.state);
-        let found = keys.as_of(Revision(rev), &Span::below(USERS)).map(|kvs| kvs.collect::<Vec<_>>());
-        found.map(|kvs| (told(&kvs), kvs[0].version))
+        let found = keys.as_of(Revision(rev), &KeyRange::below(USER_PREFIX)).map(|kvs| kvs.collect::<Vec<_>>());
+        found.map(|kvs| (format_kvs(&kvs), kvs[0].version))
     };
     assert_eq!(as_of(5), Ok(("a=5".into(), 5)));
     assert_eq!(as_of(3), Ok(("a=3".into(), 3)));
@@ -160,11 +160,11 @@ fn the_changes_of_a_jobs_keys_have_the_revisions_that_the_keys_had() {
     world.report(node, token, PartReport::Started { port: 1 }).unwrap();
     let keys = Keyspace::new(&world.state);
     let events = world.state.events_since(Revision(0)).expect("all are kept");
-    let span = Span::one("/state/1");
+    let span = KeyRange::one("/state/1");
     let told: Vec<_> = events
         .flat_map(|event| keys.changes(event, &span))
         .map(|change| change.now.map(|kv| (kv.create_rev.0, kv.mod_rev.0, kv.version)))
         .collect();
     assert_eq!(told, [Some((2, 2, 1)), Some((2, 3, 2)), Some((2, 4, 3))]);
-    assert_eq!(keys.changes(world.state.events.front().expect("one"), &Span::below(USERS)), []);
+    assert_eq!(keys.changes(world.state.events.front().expect("one"), &KeyRange::below(USER_PREFIX)), []);
 }

@@ -196,7 +196,7 @@ fn a_gang_takes_4096_of_25_000_machines() {
     codec::canonical(world.state.leases.get(&token).expect("a lease"), &mut record);
     println!("{entry} bytes in the log, {} as a record", record.len());
     assert!(entry < 320 << 10, "the proposer packs {entry} bytes at most");
-    assert!(record.len() < codec::RECORD_LIMIT / 4);
+    assert!(record.len() < codec::MAX_RECORD_BYTES / 4);
     let released = nodes.iter().map(|node| report(*node, PartReport::Released)).collect();
     apply(&mut world.state, released);
     assert_eq!(world.shown(job), "SUCCEEDED");

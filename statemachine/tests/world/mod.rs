@@ -86,25 +86,25 @@ impl World {
         self.plan(vec![place]).pop().expect("one placement")
     }
 
-    pub fn plan(&mut self, places: Vec<Place>) -> Vec<Result<Token, Rejection>> {
+    pub fn plan(&mut self, places: Vec<TaskPlacement>) -> Vec<Result<Token, Rejection>> {
         match self.run(Command::Plan(Plan { base_index: 0, places })) {
             Outcome::Done(Reply::Plan(answers)) => answers,
             other => panic!("plan: {other:?}"),
         }
     }
 
-    pub fn placement(&self, job: JobId, nodes: &[NodeId]) -> Place {
+    pub fn placement(&self, job: JobId, nodes: &[NodeId]) -> TaskPlacement {
         self.grown(job, nodes, 0)
     }
 
     /// With its GPUs doubled so many times over.
-    pub fn grown(&self, job: JobId, nodes: &[NodeId], times: usize) -> Place {
+    pub fn grown(&self, job: JobId, nodes: &[NodeId], times: usize) -> TaskPlacement {
         let shape = self.shape_on(job, nodes.len(), times);
         // The next task of an array, or the only one.
         let task = self.state.front_task(job);
         let attempt = self.state.tasks.get(&task).map_or(0, |task| task.value.attempt) + 1;
         let parts = nodes.iter().map(|id| self.part(*id, &shape)).collect();
-        Place { task, attempt, parts }
+        TaskPlacement { task, attempt, parts }
     }
 
     /// The job's shape on so many nodes: cut, where it is open and can be.
@@ -114,16 +114,16 @@ impl World {
         spec.shape_of(nodes, gpus as usize).map_or_else(|| spec.shape.clone(), Cow::into_owned)
     }
 
-    pub fn part(&self, id: NodeId, shape: &Shape) -> PlacePart {
+    pub fn part(&self, id: NodeId, shape: &Shape) -> PlacementPart {
         self.part_of(id, self.state.allocs.get(&id).unwrap(), shape)
     }
 
-    fn part_of(&self, id: NodeId, alloc: &Alloc, shape: &Shape) -> PlacePart {
+    fn part_of(&self, id: NodeId, alloc: &Alloc, shape: &Shape) -> PlacementPart {
         let node = &self.state.nodes.get(&id).unwrap().value;
         let (cores, mem_mib) = fit::request_on(node, shape);
         let usable = fit::usable_gpus(node, alloc, &shape.gpu_types);
         let free = (0..128u8).filter(|slot| usable & (1 << slot) != 0);
-        PlacePart {
+        PlacementPart {
             node: id,
             epoch: node.epoch,
             gpu_order: free.take(usize::try_from(shape.gpus_per_node()).unwrap()).collect(),

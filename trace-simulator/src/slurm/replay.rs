@@ -16,7 +16,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 
 use scheduling::line::Rank;
-use statemachine::runs::Runs;
+use statemachine::runs::RuntimeHistory;
 use statemachine::settings::Planning;
 
 use crate::world::{Capacity, Free, Request, Slot};
@@ -132,7 +132,7 @@ struct ReplayedMachine {
 
 #[derive(Clone, Default)]
 struct User {
-    runs: Runs,
+    runs: RuntimeHistory,
     running: u32,
 }
 

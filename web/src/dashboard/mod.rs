@@ -24,7 +24,7 @@ use tonic::body::Body;
 use tonic::codegen::http::header::{IF_NONE_MATCH, ORIGIN};
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::{Method, Response, StatusCode};
-use trust::Met;
+use trust::PeerInfo;
 
 use crate::asked::decoded;
 use crate::calls::{Calls, Inside};
@@ -105,7 +105,7 @@ impl Visit<'_> {
     fn user(&self) -> Option<String> {
         let headers = &self.parts.headers;
         let stated = || headers.get(proto::client::USER).map(|name| String::from_utf8_lossy(name.as_bytes()).into());
-        let proven = self.host.name_of(self.parts.extensions.get::<Met>(), headers);
+        let proven = self.host.name_of(self.parts.extensions.get::<PeerInfo>(), headers);
         proven.or_else(|| stated().filter(|_| !self.host.is_secure())).filter(|name: &String| !name.is_empty())
     }
 
@@ -121,7 +121,7 @@ impl Visit<'_> {
 }
 
 pub(crate) async fn respond(route: Route, inside: Inside, common: &Common, parts: Parts, body: Body) -> Response<Body> {
-    let calls = Calls::new(inside, parts.extensions.get::<Met>().cloned(), &parts.headers);
+    let calls = Calls::new(inside, parts.extensions.get::<PeerInfo>().cloned(), &parts.headers);
     let query = Query::read(parts.uri.query().unwrap_or_default());
     let visit = Visit { host: &*common.host, calls, parts, query };
     match answer(route, &visit, &common.pages, body).await {

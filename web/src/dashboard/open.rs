@@ -24,7 +24,7 @@ use tonic::{Code, Status};
 use tower::util::BoxCloneSyncService;
 use tower::{ServiceExt, service_fn};
 use trust::accounts::Owner;
-use trust::{AllowedAccounts, Met};
+use trust::{AllowedAccounts, PeerInfo};
 
 use super::entry::{FLAGS, cookie, is_meant};
 use super::frame::{Page, Tab, View};
@@ -67,7 +67,7 @@ struct Agents {
 impl Window {
     /// `user`: as the cluster knows the client. `job`: the one to show first.
     pub fn new(at: SocketAddr, client: Client, user: String, job: Option<u64>) -> io::Result<Self> {
-        let draw = || trust::draw_secret().map(Secret::from).map_err(io::Error::other);
+        let draw = || trust::generate_secret().map(Secret::from).map_err(io::Error::other);
         Ok(Self {
             at,
             user,
@@ -218,7 +218,7 @@ impl Host for Window {
         self.client.transport_to_agent(locked(&self.agents).addresses.get(node)?).ok()
     }
 
-    fn name_of(&self, _: Option<&Met>, _: &HeaderMap) -> Option<String> {
+    fn name_of(&self, _: Option<&PeerInfo>, _: &HeaderMap) -> Option<String> {
         Some(self.user.clone())
     }
 }

@@ -6,9 +6,9 @@ const NO_LEADER: &str = "Nothing can be submitted or changed until one does: tha
                          they wait for.";
 
 /// A leader that heard a majority this recently may still have one: a read tells ([`has_leader_by_hearsay`]).
-const HEARD_MS: u64 = 3_000;
+const QUORUM_TIMEOUT_MS: u64 = 3_000;
 
-type Found = [(String, Result<v1::StatusReply, proto::Error>)];
+type StatusReplies = [(String, Result<v1::StatusReply, proto::Error>)];
 
 /// The voters of the newest membership: how many answer this client, and what the others are called.
 struct Voters {
@@ -26,14 +26,14 @@ impl Voters {
     }
 }
 
-fn voters(found: &Found) -> Option<Voters> {
+fn voters(found: &StatusReplies) -> Option<Voters> {
     let answers = |member: &&v1::Member| replies(found).any(|reply| reply.replica_id == member.replica_id);
     let (up, down): (Vec<_>, Vec<_>) = newest(found)?.members.iter().filter(|member| member.voter).partition(answers);
     Some(Voters { up: up.len(), down: down.into_iter().map(|member| called(found, member)).collect() })
 }
 
 /// The address of a member that does not answer; its id if another one answers there, which must not be removed for it.
-fn called(found: &Found, member: &v1::Member) -> String {
+fn called(found: &StatusReplies, member: &v1::Member) -> String {
     let cluster = newest(found).map(|newest| &newest.cluster_id);
     let there = found.iter().filter(|(address, _)| *address == member.api_addr);
     match there.filter_map(|(_, reply)| reply.as_ref().ok()).any(|reply| Some(&reply.cluster_id) == cluster) {
@@ -43,13 +43,13 @@ fn called(found: &Found, member: &v1::Member) -> String {
 }
 
 /// The replies from replicas of one cluster, the one of [`newest`].
-fn replies(found: &Found) -> impl Iterator<Item = &v1::StatusReply> {
+fn replies(found: &StatusReplies) -> impl Iterator<Item = &v1::StatusReply> {
     let cluster = newest(found).map(|newest| &newest.cluster_id);
     found.iter().filter_map(|(_, reply)| reply.as_ref().ok()).filter(move |reply| Some(&reply.cluster_id) == cluster)
 }
 
 /// Whether a leader is known only from other replicas while voters are missing: the named leader may be dead.
-pub fn has_leader_by_hearsay(found: &Found) -> bool {
+pub fn has_leader_by_hearsay(found: &StatusReplies) -> bool {
     let leads = replies(found).any(|reply| reply.role == "LEADER");
     let is_named = replies(found).any(|reply| reply.leader_id != 0);
     follows_one_unseen(found).is_some()
@@ -57,34 +57,34 @@ pub fn has_leader_by_hearsay(found: &Found) -> bool {
 }
 
 /// Removes the leader from the replies, once it is known to be gone.
-pub fn forget_leader(found: &mut Found) {
+pub fn forget_leader(found: &mut StatusReplies) {
     for reply in found.iter_mut().filter_map(|(_, reply)| reply.as_mut().ok()) {
         (reply.leader_id, reply.quorum_silent_ms) = (0, u64::MAX);
     }
 }
 
 /// Whether jobs can be submitted, as far as this client can see.
-pub fn is_at_work(found: &Found) -> bool {
+pub fn is_at_work(found: &StatusReplies) -> bool {
     let has_majority = voters(found).is_some_and(|voters| voters.up >= voters.needed());
     let is_led = replies(found).any(|reply| reply.role == "LEADER" || reply.leader_id != 0);
     has_majority && is_led || follows_one_unseen(found).is_some()
 }
 
 /// The leader's address, if less than a majority answers this client but one of those replicas reports a leader.
-fn follows_one_unseen(found: &Found) -> Option<&str> {
+fn follows_one_unseen(found: &StatusReplies) -> Option<&str> {
     voters(found).filter(|voters| voters.up < voters.needed())?;
-    let leads = |reply: &&v1::StatusReply| reply.role == "LEADER" && reply.quorum_silent_ms < HEARD_MS;
+    let leads = |reply: &&v1::StatusReply| reply.role == "LEADER" && reply.quorum_silent_ms < QUORUM_TIMEOUT_MS;
     let follows = |reply: &&v1::StatusReply| reply.role != "LEADER" && reply.leader_id != 0;
     replies(found).find(|reply| leads(reply) || follows(reply)).map(|reply| reply.leader_addr.as_str())
 }
 
 /// How another replica comes into the group.
-pub fn joins(is_secure: bool) -> &'static str {
+pub fn join_hint(is_secure: bool) -> &'static str {
     if is_secure { "ares invite --replica prints the command" } else { "ares server --join, with a new --dir" }
 }
 
 /// One paragraph about the voters that don't answer, or about a missing leader, and what to do; `None` if all is well.
-pub fn warning(found: &Found, is_secure: bool) -> Option<String> {
+pub fn warning(found: &StatusReplies, is_secure: bool) -> Option<String> {
     let voters = voters(found)?;
     let (all, needed, up, down) = (voters.all(), voters.needed(), voters.up, &voters.down);
     let leads = replies(found).any(|reply| reply.role == "LEADER");
@@ -112,7 +112,7 @@ pub fn warning(found: &Found, is_secure: bool) -> Option<String> {
     let again = format!(
         "start it again, or replace it: ares cluster remove {}, then {}",
         down.first().map(String::as_str).unwrap_or_default(),
-        joins(is_secure)
+        join_hint(is_secure)
     );
     let lease = if newest(found).is_some_and(|reply| reply.level >= 2) { 15 } else { 5 };
     Some(match up.checked_sub(needed) {
@@ -127,7 +127,7 @@ pub fn warning(found: &Found, is_secure: bool) -> Option<String> {
 }
 
 /// One sentence about each replica that joined, has no vote yet and does not answer.
-pub fn absent_learners(found: &Found) -> Vec<String> {
+pub fn absent_learners(found: &StatusReplies) -> Vec<String> {
     let answers = |member: &v1::Member| replies(found).any(|reply| reply.replica_id == member.replica_id);
     let members = newest(found).map(|newest| newest.members.as_slice()).unwrap_or_default();
     let absent = members.iter().filter(|member| !member.voter && !answers(member));
@@ -141,19 +141,19 @@ pub fn absent_learners(found: &Found) -> Vec<String> {
 }
 
 /// Whether every replica of the group answers, one leads, and no disk is full.
-pub fn is_whole(found: &Found) -> bool {
+pub fn is_whole(found: &StatusReplies) -> bool {
     warning(found, false).is_none() && absent_learners(found).is_empty() && replies(found).all(|reply| !reply.disk_full)
 }
 
 /// The newest reply about the group's members; with several clusters, from the one with most replicas.
-pub fn newest(found: &Found) -> Option<&v1::StatusReply> {
+pub fn newest(found: &StatusReplies) -> Option<&v1::StatusReply> {
     let replies = || found.iter().filter_map(|(_, reply)| reply.as_ref().ok());
     let same = |reply: &v1::StatusReply| replies().filter(|other| other.cluster_id == reply.cluster_id).count();
     replies().max_by_key(|reply| (same(reply), reply.term, reply.committed_index))
 }
 
 /// One sentence about each address at which another cluster answers.
-pub fn strangers(found: &Found, is_secure: bool) -> Vec<String> {
+pub fn foreign_cluster_warnings(found: &StatusReplies, is_secure: bool) -> Vec<String> {
     let Some(newest) = newest(found) else { return Vec::new() };
     let others =
         found.iter().filter(|(_, reply)| reply.as_ref().is_ok_and(|reply| reply.cluster_id != newest.cluster_id));
@@ -161,17 +161,17 @@ pub fn strangers(found: &Found, is_secure: bool) -> Vec<String> {
         format!(
             "{address} belongs to another cluster, which knows none of these jobs: a replica was started there with --bootstrap. To bring it back, \
              stop it, and let one join in its place: {}.",
-            joins(is_secure)
+            join_hint(is_secure)
         )
     };
     others.map(|(address, _)| told(address)).collect()
 }
 
 /// The warning for a group in which fewer replicas vote than should.
-pub fn fewer_than(wanted: usize, found: &Found, is_secure: bool) -> Option<String> {
+pub fn fewer_than(wanted: usize, found: &StatusReplies, is_secure: bool) -> Option<String> {
     let all = voters(found)?.all();
     let members = newest(found).map(|newest| newest.members.as_slice()).unwrap_or_default();
-    let more = || format!("{all} replicas vote, and {wanted} should: {}.", joins(is_secure));
+    let more = || format!("{all} replicas vote, and {wanted} should: {}.", join_hint(is_secure));
     let told = || of_few(members, is_secure).unwrap_or_else(more);
     (all < wanted).then(|| format!("{} If no more are meant to vote, say so: --replicas {all}.", told()))
 }
@@ -183,7 +183,7 @@ pub fn of_few(members: &[v1::Member], is_secure: bool) -> Option<String> {
         2 => "Two voting replicas are left: the cluster stops when either goes. Let a third one join",
         _ => return None,
     };
-    Some(format!("{what}: {}.", joins(is_secure)))
+    Some(format!("{what}: {}.", join_hint(is_secure)))
 }
 
 fn does(count: usize) -> &'static str {

@@ -13,7 +13,7 @@ use std::time::Duration;
 use proto::{Client, Patience, Secret, json, names, reason, v1};
 
 use crate::Global;
-use crate::connect::calls::{STATUS, leader_status, status_of};
+use crate::connect::calls::{STATUS_TIMEOUT, leader_status, status_of};
 use crate::connect::{address, client, client_with_token, runtime, servers, timeout};
 use crate::exit::{CONFLICT, FAILURE, Failure, Outcome, UNAVAILABLE};
 use crate::output::{self, Row};
@@ -101,7 +101,7 @@ enum Verb {
 
 pub fn run(args: Args, global: Global) -> Outcome {
     let members = match args.verb {
-        Verb::Status { check, replicas } => return status(&global, check.then_some(replicas.unwrap_or(REPLICAS))),
+        Verb::Status { check, replicas } => return status(&global, check.then_some(replicas.unwrap_or(MIN_REDUNDANT_VOTERS))),
         Verb::Level { to } => return level(&global, to.unwrap_or_default()),
         Verb::Snapshot(args) => return snapshot::run(args, &global),
         Verb::Recover(args) => return survivor::run(args, &global),
@@ -214,14 +214,14 @@ fn transfer(global: &Global, replica_id: u64) -> Result<Vec<v1::Member>, Failure
 }
 
 /// With fewer voting replicas the cluster stops when one goes.
-const REPLICAS: usize = 3;
+const MIN_REDUNDANT_VOTERS: usize = 3;
 
 /// The status of every replica that any answering replica names. Each is asked directly, so this works without a
 /// quorum. `wanted`: how many should vote, for a check.
 fn status(global: &Global, wanted: Option<usize>) -> Outcome {
     let first = client(global)?;
     let named = servers(global)?;
-    let patience = timeout(global).min(STATUS);
+    let patience = timeout(global).min(STATUS_TIMEOUT);
     let found = runtime()?.block_on(async {
         let mut found = all_statuses(&first, named, patience).await;
         // Behind an address that several replicas share, their own ones may lead nowhere, and would use up a read's time.
@@ -247,7 +247,7 @@ fn status(global: &Global, wanted: Option<usize>) -> Outcome {
         return Err(refused.map_or_else(|| Failure::no_replica("no replica answered"), |error| error.clone().into()));
     }
     let is_secure = first.is_encrypted();
-    let (strangers, warning) = (majority::strangers(&found, is_secure), majority::warning(&found, is_secure));
+    let (strangers, warning) = (majority::foreign_cluster_warnings(&found, is_secure), majority::warning(&found, is_secure));
     let learners = majority::absent_learners(&found);
     let few = wanted.and_then(|wanted| majority::fewer_than(wanted, &found, is_secure));
     strangers.iter().chain(&warning).chain(&learners).chain(&few).for_each(|warning| eprintln!("{warning}"));
@@ -262,13 +262,13 @@ fn status(global: &Global, wanted: Option<usize>) -> Outcome {
 
 /// Whether a majority answers a read. Without a majority a replica goes on naming a leader that has died.
 async fn is_led(client: &Client, patience: Duration) -> bool {
-    let patience = patience.min(LED);
+    let patience = patience.min(QUORUM_TIMEOUT);
     let client = client.with_patience(Patience { call: patience, attempt: patience });
     client.get_policy(v1::GetPolicyRequest::default()).await.is_ok()
 }
 
 /// The read may have waited for an election, so the replicas that answered may name another leader now.
-async fn ask_again(client: &Client, found: &mut Found, patience: Duration) {
+async fn ask_again(client: &Client, found: &mut StatusReplies, patience: Duration) {
     for (address, reply) in found.iter_mut().filter(|(_, reply)| reply.is_ok()) {
         *reply = status_of(patience, client, address).await;
     }
@@ -316,7 +316,7 @@ async fn all_statuses(
 
 /// Whether something answered, and does not take calls of this client.
 fn is_refused(error: &proto::Error) -> bool {
-    matches!(error, proto::Error::Refused { .. }) || trust::is_lasting(&error.to_string())
+    matches!(error, proto::Error::Refused { .. }) || trust::is_permanent_error(&error.to_string())
 }
 
 fn wants_tls(reply: &Result<v1::StatusReply, proto::Error>) -> bool {
@@ -324,13 +324,13 @@ fn wants_tls(reply: &Result<v1::StatusReply, proto::Error>) -> bool {
 }
 
 /// How long a majority has to answer: longer than an election takes.
-const LED: Duration = Duration::from_secs(3);
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
-type Found = [(String, Result<v1::StatusReply, proto::Error>)];
+type StatusReplies = [(String, Result<v1::StatusReply, proto::Error>)];
 
 /// Whether the cluster went on as another group without this replica: restored from a snapshot, or recovered from a
 /// survivor.
-fn is_from_before(status: &v1::StatusReply, found: &Found) -> bool {
+fn is_from_before(status: &v1::StatusReply, found: &StatusReplies) -> bool {
     let replies = found.iter().filter_map(|(_, reply)| reply.as_ref().ok());
     let mut later = replies
         .filter(|other| other.cluster_id == status.cluster_id && other.incarnation > status.incarnation)
@@ -347,7 +347,7 @@ fn status_row(
     address: &str,
     reply: &Result<v1::StatusReply, proto::Error>,
     newest: Option<&v1::StatusReply>,
-    found: &Found,
+    found: &StatusReplies,
 ) -> Row {
     let members = newest.map(|reply| reply.members.as_slice()).unwrap_or_default();
     let is_member = members.is_empty() || members.iter().any(|member| member.api_addr == address);

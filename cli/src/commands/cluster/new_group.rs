@@ -6,7 +6,7 @@ use raft_node::backup::{BackupError, Restored, awaits_key};
 use raft_node::replica::Peer;
 use serde_json::{Value, json};
 
-use super::majority::joins;
+use super::majority::join_hint;
 use crate::connect::is_loopback;
 use crate::daemon::{CA_KEY, ca_key};
 use crate::exit::{CONFLICT, FAILURE, Failure};
@@ -39,7 +39,7 @@ pub fn print(report: &Value, format: Format) {
 }
 
 /// What to do with the new directory, and what will look strange.
-pub fn next(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
+pub fn next_steps(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
     let first = awaits_key(dir).then(|| format!("First of all, {}.", ca_key(dir)));
     let is_secure = first.is_some() || dir.join(CA_KEY).exists();
     let mut lines: Vec<String> = first.into_iter().collect();
@@ -59,7 +59,7 @@ pub fn next(restored: &Restored, dir: &Path, peer: &Peer) -> Vec<String> {
                 .to_owned(),
         );
     }
-    lines.push(format!("Other replicas join it, each with an empty directory: {}.", joins(is_secure)));
+    lines.push(format!("Other replicas join it, each with an empty directory: {}.", join_hint(is_secure)));
     if is_secure {
         lines.push(
             "It has the join token, the access tokens and the machines of that time, also those that were revoked or shut out since. If there \
@@ -122,7 +122,7 @@ pub fn failure(error: BackupError) -> Failure {
     let advice = match &error {
         _ if is_denied(&message) => DENIED,
         _ if owner::is_too_large(&message) => owner::TOO_LARGE,
-        BackupError::Storage(error) if error.is_of_the_system() => "",
+        BackupError::Storage(error) if error.is_system_error() => "",
         BackupError::Storage(_) | BackupError::Invalid(_) => "use another copy; this one is left as it is",
         BackupError::Broken(_) => "save again, maybe from another replica; nothing was left at the path",
         _ => "",

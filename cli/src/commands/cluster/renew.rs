@@ -25,13 +25,13 @@ pub struct Args {
 
 /// How long the same thing may be in the way, unless --timeout says otherwise: a replica with a large state takes a while to
 /// start.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this time the command tells what is in the way.
-const SPEAKS_UP: Duration = Duration::from_secs(5);
+const NOTICE_DELAY: Duration = Duration::from_secs(5);
 /// Time between two questions.
-const ASKS: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// How long one question may take, with a replica that starts again.
-const ANSWER: Duration = Duration::from_secs(15);
+const CALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// From open to secure.
 pub fn secure(args: Args, finish: bool, global: &Global) -> Outcome {
@@ -77,7 +77,7 @@ pub fn rotate(args: Args, global: &Global) -> Outcome {
 
 /// Asks for steps until there are none, and tells of each.
 fn go(dir: &Path, wanted: &RenewRequest, global: &Global) -> Result<RenewProgress, Failure> {
-    let patience = global.timeout.map_or(PATIENCE, Duration::from_secs);
+    let patience = global.timeout.map_or(STALL_TIMEOUT, Duration::from_secs);
     let runtime = runtime()?;
     let (mut last, mut since, mut is_told) = (String::new(), Instant::now(), false);
     loop {
@@ -104,12 +104,12 @@ fn go(dir: &Path, wanted: &RenewRequest, global: &Global) -> Result<RenewProgres
             if since.elapsed() >= patience {
                 return Err(failure);
             }
-            if since.elapsed() >= SPEAKS_UP && !is_told {
+            if since.elapsed() >= NOTICE_DELAY && !is_told {
                 is_told = true;
                 eprintln!("Waiting: {last}.");
             }
         }
-        std::thread::sleep(ASKS);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -127,7 +127,7 @@ async fn ask(dir: &Path, wanted: &RenewRequest) -> Result<RenewReply, Failure> {
     let servers = env.lines().find_map(|line| line.strip_prefix("export ARES_SERVER=")).unwrap_or_default();
     let own = servers.split(',').next().unwrap_or_default().to_owned();
     let client = Client::new(vec![own], Identity::new("", token.trim())?.named(&user()));
-    let client = client.with_patience(Patience { call: ANSWER, attempt: ANSWER });
+    let client = client.with_patience(Patience { call: CALL_TIMEOUT, attempt: CALL_TIMEOUT });
     Ok(client.renew(wanted).await?)
 }
 

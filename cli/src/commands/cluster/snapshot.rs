@@ -10,7 +10,7 @@ use raft_node::backup::{self, Restore};
 use raft_node::replica::Peer;
 use serde_json::json;
 
-use super::new_group::{failure, in_dir, next, print, report};
+use super::new_group::{failure, in_dir, next_steps, print, report};
 use crate::Global;
 use crate::connect::{address, client_with_token, runtime};
 use crate::daemon::CA_KEY;
@@ -122,7 +122,7 @@ fn restore(wanted: &Restore, global: &Global) -> Outcome {
     let restored = backup::restore(wanted).map_err(|error| in_dir(failure(error), wanted.dir))?;
     print(&report(&restored, wanted.dir), global.output);
     if matches!(global.output, Format::Table) {
-        next(&restored, wanted.dir, &wanted.peer).iter().for_each(|line| println!("{line}"));
+        next_steps(&restored, wanted.dir, &wanted.peer).iter().for_each(|line| println!("{line}"));
     }
     Ok(ExitCode::SUCCESS)
 }

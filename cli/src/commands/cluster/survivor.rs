@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use gpu_agent::shim::file_size;
 use raft_node::identity::IdentityError;
 use raft_node::replica::StartError;
-use raft_node::survivor::{self, Survived, SurvivorError};
+use raft_node::survivor::{self, RecoveryReport, SurvivorError};
 use serde_json::json;
 
 use super::new_group;
@@ -43,7 +43,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         let failure = new_group::in_dir(failure(error), &new);
         if failure.advice.is_empty() { new_group::in_dir(failure, &old) } else { failure }
     })?;
-    let Survived { restored, peer, last_index, last_wall_ms, unsure, lost_log, others } = survived;
+    let RecoveryReport { restored, peer, last_index, last_wall_ms, unsure, lost_log, others } = survived;
     let at = output::time(last_wall_ms);
     let lost: Vec<&str> = others.iter().map(|(_, peer)| peer.api_addr.as_str()).collect();
     let mut report = new_group::report(&restored, &new);
@@ -64,7 +64,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         if lost.is_empty() { "none is known".to_owned() } else { lost.join(", ") }
     );
     if matches!(global.output, Format::Table) {
-        new_group::next(&restored, &new, &peer).iter().for_each(|line| println!("{line}"));
+        new_group::next_steps(&restored, &new, &peer).iter().for_each(|line| println!("{line}"));
     }
     Ok(ExitCode::SUCCESS)
 }

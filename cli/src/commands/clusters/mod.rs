@@ -159,7 +159,7 @@ async fn set(client: &Client, Own { name, region }: Own) -> Result<String, Failu
 }
 
 fn draw() -> Result<String, Failure> {
-    trust::draw_secret().map_err(|error| Failure::new(FAILURE, error.to_string()))
+    trust::generate_secret().map_err(|error| Failure::new(FAILURE, error.to_string()))
 }
 
 fn invite(admin: Admin, global: &Global) -> Outcome {

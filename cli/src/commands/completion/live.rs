@@ -22,18 +22,18 @@ pub enum Kind {
 }
 
 /// A shell that waits longer seems to hang.
-const PATIENCE: Duration = Duration::from_millis(400);
+const QUERY_TIMEOUT: Duration = Duration::from_millis(400);
 /// More jobs than this are no help.
-const JOBS: u32 = 300;
+const MAX_JOBS: u32 = 300;
 /// Most tasks of an array that have not started.
-const TASKS: usize = 100;
+const MAX_TASKS: usize = 100;
 
 /// Names with their help; nothing without an answer. `begun`: how the wanted one begins.
-pub fn ask(kind: Kind, begun: &str, global: &Global) -> Vec<(String, String)> {
+pub fn fetch_candidates(kind: Kind, begun: &str, global: &Global) -> Vec<(String, String)> {
     let (Ok(mut client), Ok(runtime)) = (client(global), runtime()) else { return Vec::new() };
-    client.patience = Patience { call: PATIENCE, attempt: PATIENCE };
+    client.patience = Patience { call: QUERY_TIMEOUT, attempt: QUERY_TIMEOUT };
     (client.on_silence, client.on_stranger) = (None, None);
-    let known = runtime.block_on(async { tokio::time::timeout(PATIENCE, of(kind, begun, &client)).await });
+    let known = runtime.block_on(async { tokio::time::timeout(QUERY_TIMEOUT, of(kind, begun, &client)).await });
     // The look-up of a host's name may go on.
     runtime.shutdown_background();
     known.ok().and_then(Result::ok).unwrap_or_default()
@@ -44,7 +44,7 @@ async fn of(kind: Kind, begun: &str, client: &Client) -> Result<Vec<(String, Str
     let nodes = async || client.list_nodes(v1::ListNodesRequest { read, ..Default::default() }).await;
     Ok(match kind {
         Kind::Jobs { with_ended } => {
-            let request = v1::ListJobsRequest { read, ended: with_ended, limit: JOBS, ..Default::default() };
+            let request = v1::ListJobsRequest { read, ended: with_ended, limit: MAX_JOBS, ..Default::default() };
             jobs(client.list_jobs(request).await?.jobs, &user(), begun)
         }
         Kind::Nodes => nodes().await?.nodes.into_iter().map(|node| (node.name, node.state)).collect(),
@@ -78,7 +78,7 @@ fn named(job: &v1::Job, begun: &str) -> Vec<(String, String)> {
     let mut named = vec![(name, format!("{} {told}", job.state))];
     if let Some(index) = begun.strip_prefix(&format!("{}_", job.id)) {
         let waiting = unstarted(job).into_iter().flat_map(|range| range.first..=range.last);
-        let waiting = waiting.map(|task| task.to_string()).filter(|task| task.starts_with(index)).take(TASKS);
+        let waiting = waiting.map(|task| task.to_string()).filter(|task| task.starts_with(index)).take(MAX_TASKS);
         named.extend(waiting.map(|task| (format!("{}_{task}", job.id), format!("PENDING {told}"))));
     }
     named
@@ -131,7 +131,7 @@ mod tests {
                 "33_999"
             ]
         );
-        assert_eq!(offered("33_").len(), TASKS + 1);
+        assert_eq!(offered("33_").len(), MAX_TASKS + 1);
     }
 
     #[test]

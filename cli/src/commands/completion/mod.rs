@@ -11,7 +11,7 @@ use clap::CommandFactory;
 
 use crate::exit::Outcome;
 use crate::{Cli, Global};
-use next::Next;
+use next::Candidates;
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
@@ -61,14 +61,14 @@ pub fn complete(args: CompleteArgs, global: &Global) -> Outcome {
     let mut command = Cli::command();
     command.build();
     match next::next(&command, before, typed) {
-        Next::Files => println!(":files"),
-        Next::Directories => println!(":directories"),
-        Next::Command => println!(":command"),
-        Next::Words(words) => print(&words, "", typed),
+        Candidates::Files => println!(":files"),
+        Candidates::Directories => println!(":directories"),
+        Candidates::Command => println!(":command"),
+        Candidates::Words(words) => print(&words, "", typed),
         // Several may follow each other, separated by commas.
-        Next::Live { kind, prefix } => {
+        Candidates::Live { kind, prefix } => {
             let begun = typed.strip_prefix(&prefix).unwrap_or_default();
-            print(&live::ask(kind, begun, global), &prefix, typed);
+            print(&live::fetch_candidates(kind, begun, global), &prefix, typed);
         }
     }
     Ok(ExitCode::SUCCESS)

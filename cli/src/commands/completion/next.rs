@@ -8,7 +8,7 @@ use crate::topics::TOPICS;
 
 /// What may stand at the cursor.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum Candidates {
     /// One of these, each with its help.
     Words(Vec<(String, String)>),
     /// What the cluster knows, behind what of the word is fixed already.
@@ -23,7 +23,7 @@ pub enum Next {
 }
 
 /// Where a command line is after its first words.
-struct Place<'a> {
+struct CursorContext<'a> {
     /// What `ares help` would explain with the words so far.
     topic: &'a Command,
     command: &'a Command,
@@ -35,13 +35,13 @@ struct Place<'a> {
 }
 
 /// `before`: the words behind `ares` and before the one that is being typed.
-pub fn next(root: &Command, before: &[String], typed: &str) -> Next {
-    let mut place = Place { topic: root, command: root, option: None, positionals: 0, is_behind_dashes: false };
+pub fn next(root: &Command, before: &[String], typed: &str) -> Candidates {
+    let mut place = CursorContext { topic: root, command: root, option: None, positionals: 0, is_behind_dashes: false };
     before.iter().for_each(|word| place.pass(word));
     place.next(typed)
 }
 
-impl<'a> Place<'a> {
+impl<'a> CursorContext<'a> {
     fn pass(&mut self, word: &str) {
         if self.is_behind_dashes {
             return;
@@ -79,37 +79,37 @@ impl<'a> Place<'a> {
         taking.filter(|(at, _)| letters[*at..].chars().count() == 1).map(|(_, option)| option)
     }
 
-    fn next(&self, typed: &str) -> Next {
+    fn next(&self, typed: &str) -> Candidates {
         if let Some(option) = self.option {
             return value(self.command, option, typed, "");
         }
         if self.is_behind_dashes {
             let last = self.command.get_positionals().find(|positional| positional.is_last_set());
             let is_command = last.is_some_and(|last| is_named(last, &["COMMAND"]));
-            return if is_command { Next::Command } else { Next::Words(Vec::new()) };
+            return if is_command { Candidates::Command } else { Candidates::Words(Vec::new()) };
         }
         if let Some((name, rest)) = typed.strip_prefix("--").and_then(|long| long.split_once('=')) {
             let option = self.long(name).filter(|option| takes_value(option));
             return option
-                .map_or(Next::Words(Vec::new()), |option| value(self.command, option, rest, &format!("--{name}=")));
+                .map_or(Candidates::Words(Vec::new()), |option| value(self.command, option, rest, &format!("--{name}=")));
         }
         if typed.starts_with('-') {
-            return Next::Words(self.options());
+            return Candidates::Words(self.options());
         }
         let verbs = if self.positionals == 0 { commands(self.command) } else { Vec::new() };
         match self.positional() {
             Some(topic) if is_named(topic, &["TOPIC"]) => {
                 let others = TOPICS.iter().filter(|_| self.positionals == 0);
                 let others = others.map(|(name, about)| ((*name).to_owned(), (*about).to_owned()));
-                Next::Words(others.chain(commands(self.topic)).collect())
+                Candidates::Words(others.chain(commands(self.topic)).collect())
             }
             Some(positional) => match value(self.command, positional, typed, "") {
-                Next::Words(words) => Next::Words(verbs.into_iter().chain(words).collect()),
+                Candidates::Words(words) => Candidates::Words(verbs.into_iter().chain(words).collect()),
                 next => next,
             },
-            None if !typed.is_empty() && self.takes_script() => Next::Files,
-            None if verbs.is_empty() => Next::Words(self.options()),
-            None => Next::Words(verbs),
+            None if !typed.is_empty() && self.takes_script() => Candidates::Files,
+            None if verbs.is_empty() => Candidates::Words(self.options()),
+            None => Candidates::Words(verbs),
         }
     }
 
@@ -149,14 +149,14 @@ fn is_named(argument: &Arg, names: &[&str]) -> bool {
 }
 
 /// What a value of this argument may be. `fixed`: the part of the word before the value.
-fn value(command: &Command, argument: &Arg, typed: &str, fixed: &str) -> Next {
+fn value(command: &Command, argument: &Arg, typed: &str, fixed: &str) -> Candidates {
     let before = match argument.get_value_delimiter().and_then(|comma| typed.rfind(comma)) {
         Some(comma) => &typed[..=comma],
         None => "",
     };
     let prefix = format!("{fixed}{before}");
     if is_named(argument, &["STATE"]) {
-        return Next::Words(states().map(|state| (format!("{prefix}{state}"), String::new())).collect());
+        return Candidates::Words(states().map(|state| (format!("{prefix}{state}"), String::new())).collect());
     }
     let words: Vec<(String, String)> = argument
         .get_possible_values()
@@ -165,13 +165,13 @@ fn value(command: &Command, argument: &Arg, typed: &str, fixed: &str) -> Next {
         .map(|value| (format!("{prefix}{}", value.get_name()), help(value.get_help())))
         .collect();
     if !words.is_empty() {
-        return Next::Words(words);
+        return Candidates::Words(words);
     }
     match live(command, argument) {
-        Some(kind) => Next::Live { kind, prefix },
-        None if is_named(argument, &["DIR"]) => Next::Directories,
-        None if is_named(argument, &["FILE", "PATH", "MATRIX"]) => Next::Files,
-        None => Next::Words(Vec::new()),
+        Some(kind) => Candidates::Live { kind, prefix },
+        None if is_named(argument, &["DIR"]) => Candidates::Directories,
+        None if is_named(argument, &["FILE", "PATH", "MATRIX"]) => Candidates::Files,
+        None => Candidates::Words(Vec::new()),
     }
 }
 
@@ -202,7 +202,7 @@ mod tests {
 
     use super::*;
 
-    fn at(line: &str) -> Next {
+    fn at(line: &str) -> Candidates {
         let mut root = crate::Cli::command();
         root.build();
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
@@ -212,7 +212,7 @@ mod tests {
 
     fn words(line: &str) -> Vec<String> {
         match at(line) {
-            Next::Words(words) => words.into_iter().map(|(word, _)| word).collect(),
+            Candidates::Words(words) => words.into_iter().map(|(word, _)| word).collect(),
             other => panic!("{line}: {other:?}"),
         }
     }
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn what_the_cluster_knows_is_asked_for() {
-        let live = |kind, prefix: &str| Next::Live { kind, prefix: prefix.to_owned() };
+        let live = |kind, prefix: &str| Candidates::Live { kind, prefix: prefix.to_owned() };
         let (running, all) = (Kind::Jobs { with_ended: false }, Kind::Jobs { with_ended: true });
         assert_eq!(at("cancel "), live(running, ""));
         assert_eq!(at("cancel 17 1"), live(running, ""));
@@ -265,17 +265,17 @@ mod tests {
 
     #[test]
     fn the_shell_completes_files_and_the_commands_of_jobs() {
-        assert_eq!(at("run --gpus 1 -- python3 tr"), Next::Command);
-        assert_eq!(at("lock run data -- "), Next::Command);
-        assert_eq!(at("server --dir "), Next::Directories);
-        assert_eq!(at("agent --config "), Next::Files);
-        assert_eq!(at("config check "), Next::Files);
-        assert_eq!(at("submit --gpus 1 jo"), Next::Files);
+        assert_eq!(at("run --gpus 1 -- python3 tr"), Candidates::Command);
+        assert_eq!(at("lock run data -- "), Candidates::Command);
+        assert_eq!(at("server --dir "), Candidates::Directories);
+        assert_eq!(at("agent --config "), Candidates::Files);
+        assert_eq!(at("config check "), Candidates::Files);
+        assert_eq!(at("submit --gpus 1 jo"), Candidates::Files);
     }
 
     #[test]
     fn jobs_machines_and_tenants_are_completed_wherever_they_are_named() {
-        let is_live = |line: &str| matches!(at(line), Next::Live { .. });
+        let is_live = |line: &str| matches!(at(line), Candidates::Live { .. });
         let verbs = "cancel hold release requeue update resubmit queue history show why logs exec attach fetch wait nodes \
                      topology";
         for verb in verbs.split(' ') {

@@ -13,18 +13,18 @@ use crate::Global;
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime};
 use crate::exit::{FAILURE, Failure, Outcome};
-use crate::output::{self, Asked, Row};
+use crate::output::{self, RequestedFormat, Row};
 use crate::progress::Progress;
-use crate::selectors::{Chosen, LONG_PAGE, Selection, ended};
+use crate::selectors::{JobQuery, BULK_PAGE_SIZE, Selection, ended};
 use crate::texts::usage::{Sum, hours};
 use crate::values::{since_ms, until_ms};
 use crate::words::counted;
 
 /// Jobs in a table that names no limit.
-const SHOWN: u32 = 1_000;
+const DEFAULT_LIMIT: u32 = 1_000;
 
 #[derive(Clone, Debug, Default, PartialEq, clap::Args)]
-pub struct Wanted {
+pub struct HistoryQuery {
     #[command(flatten)]
     jobs: Selection,
     /// None that ended before: 7d for the last seven days, 2026-11-25, or 08:30
@@ -35,7 +35,7 @@ pub struct Wanted {
     until: Option<String>,
     /// In place of the jobs how many there were and what they used, by user, tenant or name
     #[arg(long, value_enum, hide_possible_values = true, value_name = "WHAT")]
-    by: Option<By>,
+    by: Option<GroupBy>,
     /// At most so many jobs [default: 1000 in a table, else all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     limit: Option<u32>,
@@ -45,32 +45,32 @@ pub struct Wanted {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum By {
+enum GroupBy {
     User,
     Tenant,
     Name,
 }
 
-impl By {
+impl GroupBy {
     /// As JSON names it.
     fn key(self) -> &'static str {
         match self {
-            By::User => "user",
-            By::Tenant => "tenant",
-            By::Name => "name",
+            GroupBy::User => "user",
+            GroupBy::Tenant => "tenant",
+            GroupBy::Name => "name",
         }
     }
 
     fn of(self, record: &Record) -> &str {
         match self {
-            By::User => &record.user,
-            By::Tenant => &record.tenant,
-            By::Name => &record.name,
+            GroupBy::User => &record.user,
+            GroupBy::Tenant => &record.tenant,
+            GroupBy::Name => &record.name,
         }
     }
 }
 
-pub fn run(wanted: &Wanted, global: &Global) -> Outcome {
+pub fn run(wanted: &HistoryQuery, global: &Global) -> Outcome {
     let now = Timestamp::now().as_millisecond();
     let since_unix_ms = wanted.since.as_deref().map_or(Ok(0), |text| since_ms(text, now))?;
     let until_unix_ms = wanted.until.as_deref().map_or(Ok(0), |text| until_ms(text, now))?;
@@ -79,8 +79,8 @@ pub fn run(wanted: &Wanted, global: &Global) -> Outcome {
         let mut chosen = wanted.jobs.read(&client).await?;
         (chosen.filter.since_unix_ms, chosen.filter.until_unix_ms) = (since_unix_ms, until_unix_ms);
         only_ended(&mut chosen)?;
-        let in_table = global.asked == Asked::Table && wanted.by.is_none();
-        let mut left = wanted.limit.unwrap_or(if in_table { SHOWN } else { u32::MAX }) as usize;
+        let in_table = global.asked == RequestedFormat::Table && wanted.by.is_none();
+        let mut left = wanted.limit.unwrap_or(if in_table { DEFAULT_LIMIT } else { u32::MAX }) as usize;
         let mut request = v1::ListJobsRequest {
             read: read_mode(wanted.stale),
             ended: true,
@@ -88,10 +88,10 @@ pub fn run(wanted: &Wanted, global: &Global) -> Outcome {
             brief: true,
             ..Default::default()
         };
-        let (mut listed, mut progress) = (Listed::new(global.asked, wanted.by), Progress::new());
+        let (mut listed, mut progress) = (ListPrinter::new(global.asked, wanted.by), Progress::new());
         let more = loop {
             // One job more than is shown tells whether there are more.
-            request.limit = LONG_PAGE.min(u32::try_from(left + 1).unwrap_or(u32::MAX));
+            request.limit = BULK_PAGE_SIZE.min(u32::try_from(left + 1).unwrap_or(u32::MAX));
             let reply = client.list_jobs(&request).await?;
             let is_last = reply.next_page.is_empty() || chosen.ends_with(reply.jobs.last());
             let mut jobs: Vec<v1::Job> = reply.jobs.into_iter().filter(|job| chosen.has(job)).collect();
@@ -113,7 +113,7 @@ pub fn run(wanted: &Wanted, global: &Global) -> Outcome {
     })
 }
 
-fn only_ended(chosen: &mut Chosen) -> Result<(), Failure> {
+fn only_ended(chosen: &mut JobQuery) -> Result<(), Failure> {
     let ended = ended();
     let states = &mut chosen.filter.states;
     if let Some(state) = states.iter().find(|state| !ended.contains(state)) {
@@ -127,21 +127,21 @@ fn only_ended(chosen: &mut Chosen) -> Result<(), Failure> {
 }
 
 /// What was printed so far, and what is still to be printed.
-struct Listed {
-    asked: Asked,
-    by: Option<By>,
+struct ListPrinter {
+    asked: RequestedFormat,
+    by: Option<GroupBy>,
     all: Sum,
     rows: Vec<Vec<String>>,
     sums: BTreeMap<String, Sum>,
 }
 
-impl Listed {
-    fn new(asked: Asked, by: Option<By>) -> Self {
+impl ListPrinter {
+    fn new(asked: RequestedFormat, by: Option<GroupBy>) -> Self {
         Self { asked, by, all: Sum::default(), rows: Vec::new(), sums: BTreeMap::new() }
     }
 
     fn add(&mut self, jobs: &[v1::Job]) -> Result<(), Failure> {
-        let records: Vec<Record> = jobs.iter().map(Record::of).collect();
+        let records: Vec<Record> = jobs.iter().map(Record::from_job).collect();
         let is_first = self.all.jobs == 0;
         for record in &records {
             self.all.add(record.used());
@@ -154,14 +154,14 @@ impl Listed {
         }
         let lines = |line: &dyn Fn(&Record) -> String| records.iter().map(line).collect::<Vec<_>>();
         match self.asked {
-            Asked::Csv => output::raw(&spreadsheet(&records, is_first)?),
-            Asked::Json => {
+            RequestedFormat::Csv => output::raw(&spreadsheet(&records, is_first)?),
+            RequestedFormat::Json => {
                 let documents = lines(&|record| record.json().to_string()).join(",\n");
                 print!("{}\n{documents}", if is_first { "[" } else { "," });
             }
-            Asked::Jsonl => println!("{}", lines(&|record| record.json().to_string()).join("\n")),
-            Asked::Name => println!("{}", lines(&|record| record.id.to_string()).join("\n")),
-            Asked::Table | Asked::Html => {
+            RequestedFormat::Jsonl => println!("{}", lines(&|record| record.json().to_string()).join("\n")),
+            RequestedFormat::Name => println!("{}", lines(&|record| record.id.to_string()).join("\n")),
+            RequestedFormat::Table | RequestedFormat::Html => {
                 self.rows.extend(jobs.iter().zip(&records).map(|(job, record)| cells(job, record)));
             }
         }
@@ -172,14 +172,14 @@ impl Listed {
     fn finish(self, more: bool) -> Result<(), Failure> {
         match self.by {
             Some(by) => print_sums(self.asked, by, self.sums)?,
-            None if self.asked == Asked::Json => println!("{}", if self.all.jobs == 0 { "[]" } else { "\n]" }),
-            None if self.asked == Asked::Table => output::table(&HEADS, self.rows.into_iter()),
+            None if self.asked == RequestedFormat::Json => println!("{}", if self.all.jobs == 0 { "[]" } else { "\n]" }),
+            None if self.asked == RequestedFormat::Table => output::table(&HEADS, self.rows.into_iter()),
             None => {}
         }
-        if self.asked == Asked::Table {
+        if self.asked == RequestedFormat::Table {
             match self.all.jobs {
                 0 => eprintln!("No such job has ended."),
-                _ => eprintln!("{}", self.all.told(more)),
+                _ => eprintln!("{}", self.all.summary(more)),
             }
         }
         if more {
@@ -191,7 +191,7 @@ impl Listed {
 }
 
 /// The largest first.
-fn print_sums(asked: Asked, by: By, sums: BTreeMap<String, Sum>) -> Result<(), Failure> {
+fn print_sums(asked: RequestedFormat, by: GroupBy, sums: BTreeMap<String, Sum>) -> Result<(), Failure> {
     let mut sums: Vec<(String, Sum)> = sums.into_iter().collect();
     sums.sort_by_key(|(_, sum)| std::cmp::Reverse(sum.gpu_ms));
     let Some(format) = asked.format() else {
@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_spreadsheet_has_one_head_and_quotes_what_needs_it() {
-        let records = [Record::of(&job(3, "a,b")), Record::of(&job(4, "=c"))];
+        let records = [Record::from_job(&job(3, "a,b")), Record::from_job(&job(4, "=c"))];
         let text = |with_heads| String::from_utf8(spreadsheet(&records, with_heads).expect("written")).expect("text");
         let with_heads = text(true);
         let mut lines = with_heads.lines();
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn jobs_are_summed_by_what_is_asked_for() {
-        let mut listed = Listed::new(Asked::Table, Some(By::Name));
+        let mut listed = ListPrinter::new(RequestedFormat::Table, Some(GroupBy::Name));
         listed.add(&[job(3, "a"), job(4, "b"), job(5, "a")]).expect("nothing is printed yet");
         let sums: Vec<(&str, u32)> = listed.sums.iter().map(|(name, sum)| (name.as_str(), sum.jobs)).collect();
         assert_eq!((sums, listed.all.jobs), (vec![("a", 2), ("b", 1)], 3));
@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn only_jobs_that_have_ended_are_listed() {
-        let mut chosen = Chosen::default();
+        let mut chosen = JobQuery::default();
         assert!(only_ended(&mut chosen).is_ok() && chosen.filter.states == ended());
         chosen.filter.states = vec!["RUNNING".to_owned()];
         assert!(only_ended(&mut chosen).is_err_and(|failure| failure.advice.starts_with("ares queue")));

@@ -45,7 +45,7 @@ pub struct Record {
 }
 
 impl Record {
-    pub fn of(job: &v1::Job) -> Self {
+    pub fn from_job(job: &v1::Job) -> Self {
         let (name, tenant) = job.spec.as_ref().map(|spec| (spec.name.clone(), spec.tenant.clone())).unwrap_or_default();
         let ran = Ran::of_ended(job);
         let exit = job.result.as_ref().filter(|result| result.has_exit).and_then(|result| result.exit.as_ref());
@@ -160,7 +160,7 @@ mod tests {
             array_index: 2,
             ..Default::default()
         };
-        let record = Record::of(&job);
+        let record = Record::from_job(&job);
         let document = record.json();
         assert_eq!((&document["exit_code"], &document["signal"]), (&json!(3), &Value::Null));
         assert_eq!((&document["gpu_ms"], &document["ran_on"]), (&json!(28_800_000), &json!(["n1", "n2"])));
@@ -174,7 +174,7 @@ mod tests {
             (&json!(0), &Value::Null),
             "idle, and not measured"
         );
-        let array = Record::of(&v1::Job { array: Some(v1::ArrayProgress::default()), array_job_id: 0, ..job });
+        let array = Record::from_job(&v1::Job { array: Some(v1::ArrayProgress::default()), array_job_id: 0, ..job });
         assert_eq!((array.gpu_ms, array.used()), (None, Some(0)));
     }
 }

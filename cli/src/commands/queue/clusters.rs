@@ -5,12 +5,12 @@ use std::process::ExitCode;
 use futures::future::join_all;
 use proto::{Client, v1};
 
-use super::{List, Shown};
+use super::{QueueQuery, QueueSnapshot};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, Row};
-use crate::texts::silence::Silent;
+use crate::texts::silence::SilentNodes;
 
-pub(super) async fn show(client: &Client, list: &List) -> Outcome {
+pub(super) async fn show(client: &Client, list: &QueueQuery) -> Outcome {
     if list.ended {
         return Err(
             Failure::usage("--clusters lists jobs that wait or run").advise("ask each cluster for those that ended")
@@ -48,7 +48,7 @@ fn name(known: &v1::KnownCluster) -> &str {
         .unwrap_or("this cluster")
 }
 
-async fn ask(client: &Client, list: &List, known: &v1::KnownCluster) -> Result<Shown, String> {
+async fn ask(client: &Client, list: &QueueQuery, known: &v1::KnownCluster) -> Result<QueueSnapshot, String> {
     let page = async |page: &v1::ListJobsRequest| {
         let request = v1::ListJobsElsewhereRequest { cluster: name(known).to_owned(), list: Some(page.clone()) };
         client.list_jobs_elsewhere(request).await
@@ -56,7 +56,7 @@ async fn ask(client: &Client, list: &List, known: &v1::KnownCluster) -> Result<S
     let shown = match known.state.as_str() {
         "HERE" => list.ask(client).await,
         "SILENT" => return Err("it is silent".to_owned()),
-        _ => list.jobs(page).await.map(|(jobs, more)| Shown { jobs, more, silent: Silent::new(), clock: None }),
+        _ => list.jobs(page).await.map(|(jobs, more)| QueueSnapshot { jobs, more, silent: SilentNodes::new(), clock: None }),
     };
     shown.map_err(|error| error.to_string())
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use proto::Client;
 
-use super::{List, Shown};
+use super::{QueueQuery, QueueSnapshot};
 use crate::exit::{Failure, Outcome};
 use crate::output;
 use crate::progress::Screen;
@@ -14,22 +14,22 @@ use crate::signals::Signals;
 use crate::texts::under_way;
 use crate::words::moment;
 
-const PACE: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Most arrays whose progress stands above the list.
-const ARRAYS: usize = 3;
+const MAX_ARRAYS: usize = 3;
 
-pub(super) async fn show(client: &Client, list: List, mut shown: Shown, screen: Screen) -> Outcome {
+pub(super) async fn show(client: &Client, list: QueueQuery, mut shown: QueueSnapshot, screen: Screen) -> Outcome {
     let mut signals = Signals::listen()?;
     let mut client = client.clone();
     // What these print would stand in the middle of the list.
     (client.on_silence, client.on_stranger) = (None, None);
     // The leader has other work than to confirm each picture.
-    let list = List { stale: true, ..list };
+    let list = QueueQuery { stale: true, ..list };
     let mut trouble = None;
     loop {
         screen.draw(&lines(&list, &shown, trouble.take()))?;
         let next = async {
-            tokio::time::sleep(PACE).await;
+            tokio::time::sleep(REFRESH_INTERVAL).await;
             list.ask(&client).await
         };
         tokio::select! {
@@ -42,9 +42,9 @@ pub(super) async fn show(client: &Client, list: List, mut shown: Shown, screen: 
     }
 }
 
-fn lines(list: &List, shown: &Shown, trouble: Option<String>) -> Vec<String> {
+fn lines(list: &QueueQuery, shown: &QueueSnapshot, trouble: Option<String>) -> Vec<String> {
     let now = Timestamp::now().as_millisecond();
-    let arrays = shown.jobs.iter().filter(|job| job.array.is_some() && job.result.is_none()).take(ARRAYS);
+    let arrays = shown.jobs.iter().filter(|job| job.array.is_some() && job.result.is_none()).take(MAX_ARRAYS);
     let rows = shown.rows(list).into_iter().map(|row| row.cells);
     let mut lines = vec![format!("{}; Ctrl-C ends this view", moment(now))];
     lines.extend(trouble);

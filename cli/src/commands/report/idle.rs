@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use proto::{json, v1};
 
-use super::{PARTIAL, Printed, sheet_of, texts};
+use super::{PARTIAL, RenderedReport, sheet_of, texts};
 use crate::Global;
 use crate::connect::{client, runtime};
 use crate::exit::Outcome;
-use crate::output::{self, Asked, Row};
+use crate::output::{self, RequestedFormat, Row};
 use crate::values::duration_or_none_ms;
 
 #[derive(Debug, clap::Args)]
@@ -35,9 +35,9 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     };
     let report = runtime()?.block_on(client(global)?.get_idle(request))?;
     let rows: Vec<Row> = report.jobs.iter().map(row).collect();
-    Printed { document: json::idle_report(&report), heads: texts(&HEADS), sheet: sheet_of(&KEYS, &rows), rows }
+    RenderedReport { document: json::idle_report(&report), heads: texts(&HEADS), sheet: sheet_of(&KEYS, &rows), rows }
         .print(global)?;
-    if global.asked == Asked::Table {
+    if global.asked == RequestedFormat::Table {
         eprintln!("{}", summary(&report));
     }
     if report.partial {

@@ -9,7 +9,7 @@ use proto::days::midnight_ms;
 use serde_json::Value;
 
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Asked, Row};
+use crate::output::{self, RequestedFormat, Row};
 use crate::values::{since_ms, until_ms};
 use crate::{Global, spreadsheet};
 
@@ -89,7 +89,7 @@ fn from_to(since_unix_ms: i64, until_unix_ms: i64) -> String {
 }
 
 /// A report in all its forms.
-struct Printed {
+struct RenderedReport {
     /// What `-o json` prints, and HTTP answers.
     document: Value,
     heads: Vec<String>,
@@ -98,12 +98,12 @@ struct Printed {
     sheet: Vec<Vec<String>>,
 }
 
-impl Printed {
+impl RenderedReport {
     fn print(self, global: &Global) -> Result<(), Failure> {
         match global.asked {
-            Asked::Csv => output::raw(&spreadsheet::lines(self.sheet)?),
-            Asked::Json => output::json(&self.document),
-            Asked::Table if self.rows.is_empty() => {}
+            RequestedFormat::Csv => output::raw(&spreadsheet::lines(self.sheet)?),
+            RequestedFormat::Json => output::json(&self.document),
+            RequestedFormat::Table if self.rows.is_empty() => {}
             _ => output::rows(global.output, &self.heads.iter().map(String::as_str).collect::<Vec<_>>(), self.rows),
         }
         Ok(())

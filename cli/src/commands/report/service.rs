@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use proto::json::{self, is_promise_kept, spelled};
 use proto::v1;
 
-use super::{Days, Printed, from_to, sheet_of, texts};
+use super::{Days, RenderedReport, from_to, sheet_of, texts};
 use crate::Global;
 use crate::connect::calls::read_mode;
 use crate::connect::level::needs_level;
 use crate::connect::{client, runtime};
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Asked, Row};
+use crate::output::{self, RequestedFormat, Row};
 use crate::values::{duration_ms, percent};
 
 #[derive(Debug, clap::Args)]
@@ -58,9 +58,9 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         Ok::<_, Failure>(client.get_service(request).await?)
     })?;
     let rows: Vec<Row> = report.tenants.iter().map(row).collect();
-    Printed { document: json::service_report(&report), heads: texts(&HEADS), sheet: sheet_of(&KEYS, &rows), rows }
+    RenderedReport { document: json::service_report(&report), heads: texts(&HEADS), sheet: sheet_of(&KEYS, &rows), rows }
         .print(global)?;
-    if global.asked == Asked::Table {
+    if global.asked == RequestedFormat::Table {
         let is_judged = report.tenants.iter().any(|service| service.within_ms > 0);
         let hint =
             if is_judged { "" } else { " Nothing is promised: ares tenant set TENANT --start-within 15m does that." };

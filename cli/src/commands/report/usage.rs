@@ -5,13 +5,13 @@ use std::process::ExitCode;
 use proto::json::{self, usage_key, usage_name};
 use proto::v1;
 
-use super::{Days, PARTIAL, Printed, from_to, texts};
+use super::{Days, PARTIAL, RenderedReport, from_to, texts};
 use crate::Global;
 use crate::connect::calls::read_mode;
 use crate::connect::level::needs_level;
 use crate::connect::{client, runtime, shown_user};
 use crate::exit::{Failure, Outcome};
-use crate::output::{Asked, Row};
+use crate::output::{RequestedFormat, Row};
 
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -68,7 +68,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
         Ok::<_, Failure>(client.get_usage(request).await?)
     })?;
     printed(&report).print(global)?;
-    if global.asked == Asked::Table {
+    if global.asked == RequestedFormat::Table {
         eprintln!("{}", summary(&report));
     }
     if report.partial {
@@ -77,7 +77,7 @@ pub fn run(args: Args, global: &Global) -> Outcome {
     Ok(ExitCode::SUCCESS)
 }
 
-fn printed(report: &v1::UsageReport) -> Printed {
+fn printed(report: &v1::UsageReport) -> RenderedReport {
     let names = |row: &v1::UsageRow| report.by.iter().map(|by| usage_name(row, by).to_owned()).collect::<Vec<_>>();
     let row = |row: &v1::UsageRow| {
         let shown = names(row).into_iter().map(|name| if name.is_empty() { "-".to_owned() } else { name });
@@ -89,7 +89,7 @@ fn printed(report: &v1::UsageReport) -> Printed {
     };
     let keys = report.by.iter().map(|by| usage_key(by)).chain(texts(&KEYS)).collect();
     let lines = report.rows.iter().map(|row| [names(row), figures(&row.usage.unwrap_or_default())].concat());
-    Printed {
+    RenderedReport {
         document: json::usage_report(report),
         heads: report.by.iter().map(|by| by.replace('-', " ").to_ascii_uppercase()).chain(texts(&HEADS)).collect(),
         rows: report.rows.iter().map(row).collect(),

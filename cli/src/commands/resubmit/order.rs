@@ -2,7 +2,7 @@
 
 use proto::{Client, v1};
 
-use super::Old;
+use super::OriginalJob;
 use crate::array::nth_of;
 use crate::connect::calls::{known, read_mode};
 use crate::exit::Failure;
@@ -17,7 +17,7 @@ pub struct Parent {
 }
 
 /// A new job, and which tasks it has if it is an array.
-pub struct New {
+pub struct ResubmittedJob {
     pub of: u64,
     pub id: u64,
     pub tasks: Vec<v1::IndexRange>,
@@ -25,17 +25,17 @@ pub struct New {
 
 impl Parent {
     /// Whether it is run again with this job.
-    pub fn is(&self, old: &Old) -> bool {
+    pub fn is(&self, old: &OriginalJob) -> bool {
         old.id == self.id && self.index.is_none_or(|index| nth_of(&old.tasks, index).is_some())
     }
 
     /// The same wait for the new jobs that stand for it. `own`: the tasks of the job that waits.
-    pub fn among(&self, news: &[New], own: &[v1::IndexRange]) -> Vec<v1::After> {
-        let id = |new: &New| match self.index {
+    pub fn among(&self, news: &[ResubmittedJob], own: &[v1::IndexRange]) -> Vec<v1::After> {
+        let id = |new: &ResubmittedJob| match self.index {
             Some(index) => nth_of(&new.tasks, index).map(|nth| new.id + 1 + u64::from(nth)),
             None => Some(new.id),
         };
-        let after = |new: &New| {
+        let after = |new: &ResubmittedJob| {
             // Only arrays with the same indexes go task by task.
             let differs = self.index.is_none() && !own.is_empty() && !new.tasks.is_empty() && new.tasks != own;
             let kind = if differs && self.after.kind == "aftercorr" { "afterok" } else { &self.after.kind };
@@ -61,14 +61,14 @@ pub async fn parents(client: &Client, job_id: u64) -> Result<Vec<Parent>, Failur
 }
 
 /// Takes out the first job that waited for none of the others.
-pub fn next<'a>(left: &mut Vec<(&'a Old, Vec<Parent>)>) -> Option<(&'a Old, Vec<Parent>)> {
+pub fn next<'a>(left: &mut Vec<(&'a OriginalJob, Vec<Parent>)>) -> Option<(&'a OriginalJob, Vec<Parent>)> {
     let is_left = |parent: &Parent| left.iter().any(|(old, _)| parent.is(old));
     let at = left.iter().position(|(_, parents)| !parents.iter().any(is_left)).unwrap_or_default();
     (!left.is_empty()).then(|| left.remove(at))
 }
 
 /// `afterok:12,afterany:13`.
-pub fn typed(after: &[v1::After]) -> String {
+pub fn format_dependencies(after: &[v1::After]) -> String {
     after.iter().map(crate::words::parent).collect::<Vec<_>>().join(",")
 }
 
@@ -79,9 +79,9 @@ mod tests {
     #[test]
     fn a_parent_is_found_among_the_new_jobs_and_their_tasks() {
         let tasks = |first, last| vec![v1::IndexRange { first, last }];
-        let news = [New { of: 17, id: 90, tasks: tasks(4, 6) }, New { of: 17, id: 94, tasks: tasks(9, 9) }];
+        let news = [ResubmittedJob { of: 17, id: 90, tasks: tasks(4, 6) }, ResubmittedJob { of: 17, id: 94, tasks: tasks(9, 9) }];
         let waits = |id, index| {
-            typed(
+            format_dependencies(
                 &Parent { after: v1::After { kind: "afterok".into(), job_id: 1, delay_ms: 0 }, id, index }
                     .among(&news, &[]),
             )
@@ -91,7 +91,7 @@ mod tests {
         assert_eq!([waits(17, Some(7)), waits(16, None)], ["", ""]);
         let each =
             Parent { after: v1::After { kind: "aftercorr".into(), job_id: 17, delay_ms: 0 }, id: 17, index: None };
-        let waits = |own: &[v1::IndexRange]| typed(&each.among(&news[..1], own));
+        let waits = |own: &[v1::IndexRange]| format_dependencies(&each.among(&news[..1], own));
         assert_eq!([waits(&tasks(4, 6)), waits(&tasks(4, 7))], ["aftercorr:90", "afterok:90"]);
     }
 }

@@ -29,9 +29,9 @@ use gpu_agent::agent::slurm::CLUSTER;
 use crate::Global;
 use crate::exit::{Failure, in_one_line};
 use crate::logging;
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::{Here, Opt, Takes, help, opt};
+use crate::slurm::listed::{Support, Opt, Arity, help, opt};
 use crate::slurm::times::moment;
 
 pub use links::{Args, run};
@@ -41,13 +41,13 @@ const VERSION: &str = "slurm 23.02.0";
 
 /// Options of every program.
 const COMMON: &[Opt] = &[
-    opt("help", '\0', Takes::Nothing, Here::Yes),
-    opt("usage", '\0', Takes::Nothing, Here::Yes),
-    opt("version", 'V', Takes::Nothing, Here::Yes),
-    opt("verbose", 'v', Takes::Nothing, Here::Idle),
+    opt("help", '\0', Arity::Nothing, Support::Yes),
+    opt("usage", '\0', Arity::Nothing, Support::Yes),
+    opt("version", 'V', Arity::Nothing, Support::Yes),
+    opt("verbose", 'v', Arity::Nothing, Support::Idle),
 ];
 
-type Run = fn(Line, &Global) -> Result<ExitCode, Fault>;
+type Run = fn(Line, &Global) -> Result<ExitCode, SlurmError>;
 
 static ALL: [(&Program, Run); 13] = [
     (&sbatch::PROGRAM, sbatch::run),
@@ -83,7 +83,7 @@ pub fn main(args: &[OsString]) -> Option<ExitCode> {
     }))
 }
 
-fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, Fault> {
+fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, SlurmError> {
     let line = program.read(words)?;
     if line.has("version") {
         println!("{VERSION}");
@@ -96,7 +96,7 @@ fn start(program: &Program, run: Run, words: Vec<String>) -> Result<ExitCode, Fa
     let line = line.over(program.said_by(|name| std::env::var(name).ok()));
     let named = line.list("clusters");
     if let Some(other) = named.iter().find(|name| ![CLUSTER, "all"].contains(&name.as_str())) {
-        return Err(Fault::new(format!("No cluster {other:?} known by database.")));
+        return Err(SlurmError::new(format!("No cluster {other:?} known by database.")));
     }
     run(line, &global()?)
 }
@@ -107,7 +107,7 @@ fn print_all(lines: &[String]) {
 }
 
 /// Prints lines once, or again and again with `--iterate`.
-fn print_each_time(line: &Line, lines: impl Fn() -> Result<Vec<String>, Fault>) -> Result<ExitCode, Fault> {
+fn print_each_time(line: &Line, lines: impl Fn() -> Result<Vec<String>, SlurmError>) -> Result<ExitCode, SlurmError> {
     let every = line.number("iterate")?;
     loop {
         if every.is_some() {
@@ -119,7 +119,7 @@ fn print_each_time(line: &Line, lines: impl Fn() -> Result<Vec<String>, Fault>) 
     }
 }
 
-fn global() -> Result<Global, Fault> {
+fn global() -> Result<Global, SlurmError> {
     let environment = Environment::try_parse_from(["ares"]);
     let global = environment.map_err(|error| Failure::usage(in_one_line(&error)))?.global;
     drop(logging::start(&global.log, false));

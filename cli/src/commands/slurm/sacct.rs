@@ -8,14 +8,14 @@ use super::sacct_fields::{COLUMNS, OF_BODY, Row};
 use super::{COMMON, print_all};
 use crate::Global;
 use crate::connect::{client, runtime, shown_user};
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::filters::{Filter, is_on, nodes, passes, users};
-use crate::slurm::found::{self, Named, Sought};
+use crate::slurm::found::{self, SlurmJobRef, SlurmJobQuery};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
-use crate::slurm::seen::{Seen, Unit};
+use crate::slurm::seen::{SlurmJob, Unit};
 use crate::slurm::states::{self, State};
 use crate::slurm::table::Table;
 use crate::slurm::times;
@@ -94,8 +94,8 @@ pub static PROGRAM: Program = Program {
 };
 
 /// Which jobs are listed.
-struct Chosen {
-    jobs: Vec<Named>,
+struct SacctQuery {
+    jobs: Vec<SlurmJobRef>,
     /// Unix ms.
     from_ms: i64,
     to_ms: i64,
@@ -105,7 +105,7 @@ struct Chosen {
     filters: [Filter; 5],
 }
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if line.has("helpformat") {
         let names =
             COLUMNS.chunks(4).map(|row| row.iter().map(|column| format!("{:<19}", column.name)).collect::<String>());
@@ -113,7 +113,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         return Ok(ExitCode::SUCCESS);
     }
     if !line.operands.is_empty() {
-        return Err(Fault::new(format!("Unknown arguments:\n {}", line.operands.join("\n "))));
+        return Err(SlurmError::new(format!("Unknown arguments:\n {}", line.operands.join("\n "))));
     }
     let format = match line.value("format") {
         Some(format) => format,
@@ -122,8 +122,8 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         None => NORMAL,
     };
     let table = Table::new(format, COLUMNS, &line)?;
-    let mut chosen = Chosen::of(&line)?;
-    let unit = Unit::of(&line)?;
+    let mut chosen = SacctQuery::of(&line)?;
+    let unit = Unit::from_options(&line)?;
     let client = client(global)?;
     if line.has("batch-script") {
         runtime()?.block_on(print_scripts(&client, &chosen.jobs))?;
@@ -136,7 +136,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         if is_own {
             chosen.filters[0].0 = vec![shown_user(&client).await?];
         }
-        let sought = Sought {
+        let sought = SlurmJobQuery {
             ended_since_ms: Some(chosen.from_ms),
             users: chosen.filters[0].0.clone(),
             names: line.list("name"),
@@ -155,14 +155,14 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         if line.has("truncate") {
             seen.truncate(chosen.from_ms, chosen.to_ms);
         }
-        rows.extend(Row::of(seen, &chosen.jobs, line.has("allocations")));
+        rows.extend(Row::for_job(seen, &chosen.jobs, line.has("allocations")));
     }
     print_all(&table.lines(&rows));
     Ok(ExitCode::SUCCESS)
 }
 
 /// The row; or those of its tasks or attempts, where the line asks for them.
-fn apart(seen: Seen, line: &Line) -> Vec<Seen> {
+fn apart(seen: SlurmJob, line: &Line) -> Vec<SlurmJob> {
     if line.has("array") && !seen.tasks.is_empty() {
         return seen.each_task().collect();
     }
@@ -171,9 +171,9 @@ fn apart(seen: Seen, line: &Line) -> Vec<Seen> {
     rows
 }
 
-async fn print_scripts(client: &Client, jobs: &[Named]) -> Result<(), Fault> {
+async fn print_scripts(client: &Client, jobs: &[SlurmJobRef]) -> Result<(), SlurmError> {
     if jobs.is_empty() {
-        return Err(Fault::new("Option --batch-script requires --jobs to be set"));
+        return Err(SlurmError::new("Option --batch-script requires --jobs to be set"));
     }
     for named in jobs {
         let Some(job) = found::job(client, named.id).await? else { continue };
@@ -184,13 +184,13 @@ async fn print_scripts(client: &Client, jobs: &[Named]) -> Result<(), Fault> {
     Ok(())
 }
 
-impl Chosen {
-    fn of(line: &Line) -> Result<Self, Fault> {
+impl SacctQuery {
+    fn of(line: &Line) -> Result<Self, SlurmError> {
         let named = line.list("jobs").join(",");
-        let jobs = Named::read_all(&named).map_err(|text| Fault::new(format!("Invalid job id {text:?} specified")))?;
+        let jobs = SlurmJobRef::read_all(&named).map_err(|text| SlurmError::new(format!("Invalid job id {text:?} specified")))?;
         let time = |name: &str, default: i64| match line.value(name) {
             Some(text) => {
-                times::read(text, true).ok_or_else(|| Fault::new(format!("Invalid time specification {text}")))
+                times::read(text, true).ok_or_else(|| SlurmError::new(format!("Invalid time specification {text}")))
             }
             None => Ok(default),
         };
@@ -206,15 +206,15 @@ impl Chosen {
             nodes: nodes(line)?,
             filters: [
                 (users, |seen| seen.job.user.clone()),
-                (line.list("accounts"), Seen::account),
+                (line.list("accounts"), SlurmJob::account),
                 (line.list("name"), |seen| seen.spec.name.clone()),
-                (line.list("partition"), Seen::partition),
-                (line.list("qos"), Seen::qos),
+                (line.list("partition"), SlurmJob::partition),
+                (line.list("qos"), SlurmJob::qos),
             ],
         })
     }
 
-    fn has(&self, seen: &Seen) -> bool {
+    fn has(&self, seen: &SlurmJob) -> bool {
         let ended_ms = seen.ended_ms();
         (ended_ms == 0 || ended_ms >= self.from_ms)
             && seen.job.submitted_unix_ms <= self.to_ms

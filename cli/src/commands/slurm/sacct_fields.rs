@@ -3,8 +3,8 @@
 use gpu_agent::agent::slurm::CLUSTER;
 use proto::v1;
 
-use crate::slurm::found::Named;
-use crate::slurm::seen::Seen;
+use crate::slurm::found::SlurmJobRef;
+use crate::slurm::seen::SlurmJob;
 use crate::slurm::states::State;
 use crate::slurm::table::{Column, column};
 use crate::slurm::times::{cpu_time, full_span, moment};
@@ -17,13 +17,13 @@ pub const OF_BODY: [&str; 5] = ["Container", "StdErr", "StdOut", "SubmitLine", "
 
 /// A job, or its batch script.
 pub struct Row {
-    seen: Seen,
+    seen: SlurmJob,
     is_batch: bool,
 }
 
 impl Row {
     /// The rows of a job; `named`: steps that were asked for by their names, `alone`: without steps.
-    pub fn of(seen: Seen, named: &[Named], alone: bool) -> Vec<Self> {
+    pub fn for_job(seen: SlurmJob, named: &[SlurmJobRef], alone: bool) -> Vec<Self> {
         let id = seen.base_id();
         let steps: Vec<Option<&str>> = named
             .iter()
@@ -37,7 +37,7 @@ impl Row {
     }
 
     /// Of a job alone.
-    fn own(&self, value: impl FnOnce(&Seen) -> String) -> String {
+    fn own(&self, value: impl FnOnce(&SlurmJob) -> String) -> String {
         if self.is_batch { String::new() } else { value(&self.seen) }
     }
 
@@ -73,7 +73,7 @@ fn tres_used(row: &Row) -> String {
     row.of_batch(|last| {
         let cpu_ms = (last.peak_mem_mib > 0).then_some(last.cpu_ms);
         let (gpu_mem_mib, gpu_busy_pct) = (last.peak_gpu_mem_mib, last.gpu_busy_pct);
-        Tres { cpu_ms, mem_mib: last.peak_mem_mib, gpu_mem_mib, gpu_busy_pct }.told(row.seen.unit)
+        Tres { cpu_ms, mem_mib: last.peak_mem_mib, gpu_mem_mib, gpu_busy_pct }.render(row.seen.unit)
     })
 }
 
@@ -125,7 +125,7 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("AveVMSize", 10, nothing),
     column("BlockID", 16, nothing),
     column("Cluster", 10, |_| CLUSTER.to_owned()),
-    column("Comment", 14, |row| row.own(Seen::comment)),
+    column("Comment", 14, |row| row.own(SlurmJob::comment)),
     column("Constraints", 19, |row| row.own(|seen| seen.shape.constraint.clone())),
     column("ConsumedEnergy", 14, nothing),
     column("ConsumedEnergyRaw", 17, nothing),
@@ -133,7 +133,7 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("CPUTime", 10, |row| full_span(row.seen.run_s() * i64::from(row.cpus()))),
     column("CPUTimeRAW", 10, |row| (row.seen.run_s() * i64::from(row.cpus())).to_string()),
     column("DBIndex", -21, |row| row.seen.job.id.to_string()),
-    column("DerivedExitCode", 15, |row| row.own(Seen::exit_code)),
+    column("DerivedExitCode", 15, |row| row.own(SlurmJob::exit_code)),
     column("Elapsed", 10, |row| full_span(row.seen.run_s())),
     column("ElapsedRaw", 10, |row| row.seen.run_s().to_string()),
     column("Eligible", 19, |row| moment(row.seen.job.submitted_unix_ms.max(row.seen.spec.begin_unix_ms), UNKNOWN)),
@@ -151,7 +151,7 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("JobIDRaw", -12, |row| row.step(row.seen.raw_id().to_string())),
     column("JobName", 10, |row| if row.is_batch { BATCH.to_owned() } else { row.seen.spec.name.clone() }),
     column("Layout", 9, nothing),
-    column("Licenses", 10, |row| row.own(Seen::licenses)),
+    column("Licenses", 10, |row| row.own(SlurmJob::licenses)),
     column("MaxDiskRead", 12, nothing),
     column("MaxDiskReadNode", 15, nothing),
     column("MaxDiskReadTask", 15, nothing),
@@ -175,14 +175,14 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("NNodes", 8, |row| row.seen.node_count().to_string()),
     column("NodeList", 15, nodes),
     column("NTasks", 8, |row| row.of_batch(|_| "1".to_owned())),
-    column("Partition", 10, |row| row.own(Seen::partition)),
+    column("Partition", 10, |row| row.own(SlurmJob::partition)),
     column("Planned", 10, waited),
     column("PlannedCPU", 10, nothing),
     column("PlannedCPURAW", 13, nothing),
     column("Priority", 10, |row| row.own(|seen| seen.spec.priority.to_string())),
-    column("QOS", 10, |row| row.own(Seen::qos)),
+    column("QOS", 10, |row| row.own(SlurmJob::qos)),
     column("QOSRAW", 6, nothing),
-    column("QOSREQ", 10, |row| row.own(Seen::qos)),
+    column("QOSREQ", 10, |row| row.own(SlurmJob::qos)),
     column("Reason", 22, |row| row.own(|seen| seen.reason().to_owned())),
     column("ReqCPUFreq", 10, nothing),
     column("ReqCPUFreqGov", 13, nothing),
@@ -191,7 +191,7 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("ReqCPUS", 8, |row| row.seen.cpus().to_string()),
     column("ReqMem", 10, |row| row.own(|seen| seen.unit.size(seen.mem_mib()))),
     column("ReqNodes", 8, |row| row.seen.node_count().to_string()),
-    column("ReqTRES", 10, |row| row.own(Seen::tres)),
+    column("ReqTRES", 10, |row| row.own(SlurmJob::tres)),
     column("Reservation", 20, |row| row.own(|seen| seen.spec.reservation.clone())),
     column("ReservationId", 8, nothing),
     column("Restarts", 8, |row| row.own(|seen| seen.job.attempt.saturating_sub(1).to_string())),
@@ -201,7 +201,7 @@ pub const COLUMNS: &[Column<Row>] = &[
     column("StdIn", 20, |row| row.own(|_| "/dev/null".to_owned())),
     column("StdOut", 20, |row| row.own(|seen| seen.output(false))),
     column("Submit", 19, |row| moment(row.seen.job.submitted_unix_ms, UNKNOWN)),
-    column("SubmitLine", 20, |row| row.own(Seen::command)),
+    column("SubmitLine", 20, |row| row.own(SlurmJob::command)),
     column("Suspended", 10, |_| full_span(0)),
     column("SystemComment", 15, nothing),
     column("SystemCPU", 10, |_| cpu_time(0)),
@@ -241,7 +241,7 @@ mod tests {
     use crate::slurm::table::Table;
 
     /// The lines for a job that has ended.
-    fn told(format: &str, options: &[&str], outcome: &str) -> Vec<String> {
+    fn rendered_lines(format: &str, options: &[&str], outcome: &str) -> Vec<String> {
         let words = options.iter().map(|word| (*word).to_owned());
         let line: Line = super::super::sacct::PROGRAM.read(words).unwrap_or_default();
         let attempt = v1::Attempt { nodes: vec!["n01".into()], cpu_ms: 65_250, peak_mem_mib: 2, ..Default::default() };
@@ -255,14 +255,14 @@ mod tests {
             ..Default::default()
         };
         let ran = Some(Ran { started_unix_ms: 1_000, run_ms: 65_000 });
-        let seen = Seen::rows(job, ran, 0).into_iter();
-        let rows: Vec<Row> = seen.flat_map(|seen| Row::of(seen, &[], line.has("allocations"))).collect();
+        let seen = SlurmJob::rows(job, ran, 0).into_iter();
+        let rows: Vec<Row> = seen.flat_map(|seen| Row::for_job(seen, &[], line.has("allocations"))).collect();
         Table::new(format, COLUMNS, &line).expect("known columns").lines(&rows)
     }
 
     #[test]
     fn the_default_has_slurms_columns() {
-        let lines = told("jobid,jobname,partition,account,alloccpus,state,exitcode", &["-X"], "CANCELLED");
+        let lines = rendered_lines("jobid,jobname,partition,account,alloccpus,state,exitcode", &["-X"], "CANCELLED");
         assert_eq!(
             lines,
             [
@@ -276,12 +276,12 @@ mod tests {
     #[test]
     fn clients_get_what_they_ask_for() {
         assert_eq!(
-            told("JobID,State,NodeList", &["--parsable2"], "SUCCEEDED"),
+            rendered_lines("JobID,State,NodeList", &["--parsable2"], "SUCCEEDED"),
             ["JobID|State|NodeList", "1002|COMPLETED|n01", "1002.batch|COMPLETED|n01"]
         );
-        assert_eq!(told("JobIdRaw,State", &["-X", "--parsable2", "--noheader"], "SUCCEEDED"), ["1002|COMPLETED"]);
-        assert_eq!(told("jobid,state%20", &["-Xn"], "TIMED_OUT"), ["1002                      TIMEOUT "]);
-        let used = told("NTasks,MaxRSS,TotalCPU,Elapsed", &["-nP"], "SUCCEEDED");
+        assert_eq!(rendered_lines("JobIdRaw,State", &["-X", "--parsable2", "--noheader"], "SUCCEEDED"), ["1002|COMPLETED"]);
+        assert_eq!(rendered_lines("jobid,state%20", &["-Xn"], "TIMED_OUT"), ["1002                      TIMEOUT "]);
+        let used = rendered_lines("NTasks,MaxRSS,TotalCPU,Elapsed", &["-nP"], "SUCCEEDED");
         assert_eq!(used, ["||01:05.250|00:01:05", "1|2048K|01:05.250|00:01:05"]);
     }
 }

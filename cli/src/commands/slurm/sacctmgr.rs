@@ -9,10 +9,10 @@ use super::COMMON;
 use crate::Global;
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, shown_user};
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{Idle, Yes};
-use crate::slurm::listed::Takes::Nothing;
+use crate::slurm::listed::Support::{Idle, Yes};
+use crate::slurm::listed::Arity::Nothing;
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::seen::{DEFAULT, NORMAL, or};
 use crate::slurm::table::{Column, Table, column};
@@ -93,12 +93,12 @@ fn begins(word: &str, name: &str) -> bool {
     !word.is_empty() && name.starts_with(&word.to_ascii_lowercase())
 }
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let word = |at: usize| line.operands.get(at).map(String::as_str).unwrap_or_default();
     let (verb, entity) = (word(0), word(1));
     if !begins(verb, "show") && !begins(verb, "list") {
         let why = "sacctmgr only shows; ares tenant, ares priority and ares people change";
-        return Err(Fault::new(format!("{verb:?} can't be had: {why}")));
+        return Err(SlurmError::new(format!("{verb:?} can't be had: {why}")));
     }
     let words = Words(line.operands.get(2..).unwrap_or_default());
     let is_long = line.has("associations") || words.format().is_some();
@@ -115,7 +115,7 @@ async fn rows(
     entity: &str,
     words: &Words<'_>,
     is_long: bool,
-) -> Result<(&'static str, Vec<Row>), Fault> {
+) -> Result<(&'static str, Vec<Row>), SlurmError> {
     let chosen = |mut rows: Vec<Row>, names: Vec<String>| {
         rows.retain(|row| names.is_empty() || names.contains(&row.name));
         rows
@@ -144,7 +144,7 @@ async fn rows(
             (default, users.into_iter().flat_map(of).collect())
         }
         _ => {
-            return Err(Fault::new(format!(
+            return Err(SlurmError::new(format!(
                 "there is no list of {entity:?}; sacctmgr --help names those that there are"
             )));
         }

@@ -15,10 +15,10 @@ use crate::connect::{client, runtime, user};
 use crate::signals::Signals;
 use crate::slurm::allocation::granted;
 use crate::slurm::claims::STEPS_DIR;
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::request::{self, described, refused};
 use crate::slurm::submit_options::{ALIASES, SHARED};
@@ -63,7 +63,7 @@ pub static PROGRAM: Program = Program {
 const OF_PROCESS: [&str; 5] =
     ["SLURMD_NODENAME", "SLURM_NODEID", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_CPUS_ON_NODE"];
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
     let shell = || vec![std::env::var("SHELL").unwrap_or_else(|_| "/bin/sh".to_owned())];
     let command = if line.operands.is_empty() { shell() } else { line.operands.clone() };
@@ -74,7 +74,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     runtime()?.block_on(async {
         let spec = described(&client, &line, program, holder).await?;
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
-        let failed = |fault: Fault| fault.behind("Job submit/allocate failed");
+        let failed = |fault: SlurmError| fault.with_context("Job submit/allocate failed");
         let (steps, mut signals) = (tempfile::tempdir()?, Signals::with_terminal()?);
         let reply = signals.outlast(client.submit_job(request)).await?.map_err(|error| failed(refused(error)))?;
         crate::job::mail::no_program(&reply, &spec).iter().for_each(|warning| eprintln!("salloc: {warning}"));

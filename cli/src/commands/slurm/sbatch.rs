@@ -11,13 +11,13 @@ use crate::connect::follow::{Follower, until_ended};
 use crate::connect::{client, runtime, user};
 use crate::excerpt::Source;
 use crate::exit::of_job;
-use crate::last_words::LastWords;
-use crate::lines::slurms;
+use crate::last_words::InterruptMessage;
+use crate::lines::sbatch_words;
 use crate::output::while_read;
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::partitions::MAIN;
 use crate::slurm::request::{self, described, refused};
@@ -82,26 +82,26 @@ pub static PROGRAM: Program = Program {
     runs_a_command: true,
 };
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let script = script(&line)?;
-    let lines = PROGRAM.read(slurms(&script)?)?;
+    let lines = PROGRAM.read(sbatch_words(&script)?)?;
     if let Some(stray) = lines.operands.first() {
-        return Err(Fault::new(format!("Invalid directive found in batch script: {stray}")));
+        return Err(SlurmError::new(format!("Invalid directive found in batch script: {stray}")));
     }
     let line = line.over(lines);
     if line.value("input").is_some_and(|file| file != "/dev/null") {
-        return Err(Fault::new("--input can't be had: write <FILE behind the command that reads it"));
+        return Err(SlurmError::new("--input can't be had: write <FILE behind the command that reads it"));
     }
     let client = client(global)?.staying();
     runtime()?.block_on(async {
-        let failed = |fault: Fault| fault.behind("Batch job submission failed");
+        let failed = |fault: SlurmError| fault.with_context("Batch job submission failed");
         let spec = described(&client, &line, &name(&script), program(&line, script)).await.map_err(failed)?;
         let is_waited_for = line.has("wait");
         let request = v1::SubmitJobRequest::new(spec.clone(), user());
         if line.has("test-only") {
             return preview(&client, request).await;
         }
-        let mut words = LastWords::are("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
+        let mut words = InterruptMessage::install("sbatch: interrupted; the job may have been submitted: squeue --me lists yours");
         let reply = client.submit_job(request).await.map_err(|error| failed(refused(error)))?;
         words.change(&format!("sbatch: interrupted; job {} was submitted", reply.job_id));
         let told = match (line.has("parsable"), line.has("quiet")) {
@@ -124,20 +124,20 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
 }
 
 /// The script: the text of `--wrap`, the file that is named, or what is piped.
-fn script(line: &Line) -> Result<Source, Fault> {
+fn script(line: &Line) -> Result<Source, SlurmError> {
     let script = match (line.value("wrap"), line.operands.first()) {
-        (Some(_), Some(_)) => return Err(Fault::new("Script arguments not permitted with --wrap option")),
+        (Some(_), Some(_)) => return Err(SlurmError::new("Script arguments not permitted with --wrap option")),
         (Some(text), None) => {
             let text = format!("#!/bin/sh\n# This script was created by sbatch --wrap.\n\n{text}\n");
             return Ok(Source { name: "wrap".to_owned(), text });
         }
         (None, Some(file)) if !Path::new(file).exists() => {
-            return Err(Fault::new(format!("Unable to open file {file}")));
+            return Err(SlurmError::new(format!("Unable to open file {file}")));
         }
         (None, file) => Source::read(file.map_or("-", String::as_str))?,
     };
     if !script.text.starts_with("#!") {
-        return Err(Fault::new(
+        return Err(SlurmError::new(
             "This does not look like a batch script.  The first line must start with #! followed by the path to an \
              interpreter. For instance: #!/bin/sh",
         ));
@@ -164,15 +164,15 @@ fn program(line: &Line, script: Source) -> request::Program {
 }
 
 /// When the job would start.
-async fn preview(client: &Client, request: v1::SubmitJobRequest) -> Result<ExitCode, Fault> {
+async fn preview(client: &Client, request: v1::SubmitJobRequest) -> Result<ExitCode, SlurmError> {
     let partition = request.job.as_ref().and_then(|job| job.labels.get(crate::slurm::partitions::LABEL).cloned());
     let why = client.preview_job(request).await.map_err(refused)?;
     let partition = partition.unwrap_or_else(|| MAIN.to_owned());
     let cpus: u32 = why.parts.iter().map(|part| part.cores).sum();
-    let nodes = gpu_agent::agent::slurm::ranged(why.parts.iter().map(|part| part.node.as_str()));
+    let nodes = gpu_agent::agent::slurm::hostlist(why.parts.iter().map(|part| part.node.as_str()));
     let starts = match (why.parts.is_empty(), why.latest_unix_ms) {
         (false, _) => moment(why.now_unix_ms, "now"),
-        (true, 0) => return Err(Fault::new(format!("allocation failure: {}", why.reason))),
+        (true, 0) => return Err(SlurmError::new(format!("allocation failure: {}", why.reason))),
         (true, latest) => moment(latest, ""),
     };
     let place = if nodes.is_empty() { String::new() } else { format!(" using {cpus} processors on nodes {nodes}") };
@@ -197,7 +197,7 @@ mod tests {
         let line = read(&["-J", "a", &path, "-n", "2"]);
         let script = script(&line).expect("a script");
         assert_eq!(
-            slurms(&script).map_err(|failure| failure.message),
+            sbatch_words(&script).map_err(|failure| failure.message),
             Ok(["-c", "2", "--time=5"].map(str::to_owned).to_vec())
         );
         let program = program(&line, script);

@@ -11,16 +11,16 @@ use crate::Global;
 use crate::connect::calls::cancel;
 use crate::connect::{client, runtime, shown_user, user};
 use crate::exit::{Failure, NOT_ALLOWED, NOT_FOUND};
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::filters::{Filter, is_on, nodes, passes, users};
-use crate::slurm::found::{self, Named, Sought};
+use crate::slurm::found::{self, SlurmJobRef, SlurmJobQuery};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Value};
 use crate::slurm::listed::{Opt, opt};
-use crate::slurm::seen::Seen;
+use crate::slurm::seen::SlurmJob;
 use crate::slurm::states;
-use crate::slurm::step::{Whom, send};
+use crate::slurm::step::{SignalTarget, send};
 
 const OPTIONS: &[Opt] = &[
     opt("account", 'A', Value, Yes),
@@ -65,7 +65,7 @@ pub static PROGRAM: Program = Program {
 /// The signal that ends a job. Others are only sent: submitit plays a preemption with SIGTERM.
 const ENDING: [&str; 2] = ["KILL", "9"];
 /// Cancels that are under way at a time.
-const AT_ONCE: usize = 64;
+const MAX_CONCURRENT: usize = 64;
 
 /// Options that choose jobs.
 const CHOICES: [&str; 9] = ["account", "me", "name", "nodelist", "partition", "qos", "reservation", "state", "user"];
@@ -73,25 +73,25 @@ const CHOICES: [&str; 9] = ["account", "me", "name", "nodelist", "partition", "q
 /// A job, or tasks of an array.
 type Target = (u64, Vec<v1::IndexRange>);
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let named = line.operands.join(",");
-    let named = Named::read_all(&named).map_err(|text| Fault::new(format!("Invalid job id {text}")))?;
+    let named = SlurmJobRef::read_all(&named).map_err(|text| SlurmError::new(format!("Invalid job id {text}")))?;
     let chooses = CHOICES.iter().any(|option| line.has(option));
     if named.is_empty() && !chooses {
-        return Err(Fault::new("No job identification provided"));
+        return Err(SlurmError::new("No job identification provided"));
     }
     let client = client(global)?;
     let runtime = runtime()?;
     let signal = line.value("signal").map(|signal| signal.to_ascii_uppercase());
     let signal = signal.as_deref().map(|signal| signal.trim_start_matches("SIG"));
     // A step ends alone: its job goes on.
-    let (steps, named): (Vec<Named>, Vec<Named>) =
+    let (steps, named): (Vec<SlurmJobRef>, Vec<SlurmJobRef>) =
         named.into_iter().partition(|one| one.step.as_deref().is_some_and(|step| step != "batch"));
     for one in &steps {
         let step = one.step.as_deref().unwrap_or_default();
-        let number = step.parse().map_err(|_| Fault::new(format!("Invalid job id {}.{step}", one.id)))?;
+        let number = step.parse().map_err(|_| SlurmError::new(format!("Invalid job id {}.{step}", one.id)))?;
         let seen = runtime.block_on(choose(&client, &line, std::slice::from_ref(one)))?;
-        runtime.block_on(send_all(&client, &seen, signal.unwrap_or("KILL"), Whom::Step(number)))?;
+        runtime.block_on(send_all(&client, &seen, signal.unwrap_or("KILL"), SignalTarget::Step(number)))?;
     }
     if named.is_empty() && !steps.is_empty() {
         return Ok(ExitCode::SUCCESS);
@@ -99,9 +99,9 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     let chosen = || runtime.block_on(choose(&client, &line, &named));
     if let Some(signal) = signal.filter(|signal| !ENDING.contains(signal)) {
         let whom = match (line.has("full"), line.has("batch") || named.iter().any(|one| one.step.is_some())) {
-            (true, _) => Whom::All,
-            (_, true) => Whom::Batch,
-            _ => Whom::Steps,
+            (true, _) => SignalTarget::All,
+            (_, true) => SignalTarget::Batch,
+            _ => SignalTarget::Steps,
         };
         let seen = chosen()?;
         runtime.block_on(send_all(&client, &seen, signal, whom))?;
@@ -111,27 +111,27 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         true => chosen()?.into_iter().map(target).collect(),
         false => named.iter().map(|named| (named.id, named.indexes.clone())).collect(),
     };
-    let ends = stream::iter(targets).map(|target| end(&client, target)).buffered(AT_ONCE);
-    let faults: Vec<Fault> = runtime.block_on(ends.filter_map(async |ended| ended.err()).collect());
+    let ends = stream::iter(targets).map(|target| end(&client, target)).buffered(MAX_CONCURRENT);
+    let faults: Vec<SlurmError> = runtime.block_on(ends.filter_map(async |ended| ended.err()).collect());
     faults.iter().for_each(|fault| eprintln!("{}", fault.lines(PROGRAM.name)));
     Ok(if faults.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Sends a signal on each machine of these jobs.
-async fn send_all(client: &Client, jobs: &[Seen], signal: &str, whom: Whom) -> Result<(), Fault> {
+async fn send_all(client: &Client, jobs: &[SlurmJob], signal: &str, whom: SignalTarget) -> Result<(), SlurmError> {
     /// How often to look whether the job has ended, which the cluster learns a moment later.
-    const LOOKS: u32 = 20;
+    const MAX_POLLS: u32 = 20;
     'jobs: for seen in jobs {
         let job = &seen.job;
         let sent = match whom {
             // The processes of a job that was not submitted as Slurm's are its tasks.
-            Whom::Steps if !seen.attached.slurm => send_to(seen, signal, Whom::Catching)
-                .and_then(|reached| if reached == 0 { send_to(seen, signal, Whom::All) } else { Ok(reached) }),
+            SignalTarget::Steps if !seen.attached.slurm => send_to(seen, signal, SignalTarget::Catching)
+                .and_then(|reached| if reached == 0 { send_to(seen, signal, SignalTarget::All) } else { Ok(reached) }),
             whom => send_to(seen, signal, whom),
         };
-        if sent == Ok(0) && !matches!(whom, Whom::Step(_)) {
+        if sent == Ok(0) && !matches!(whom, SignalTarget::Step(_)) {
             let why = match (job.parts.is_empty(), whom) {
-                (false, Whom::Steps) => {
+                (false, SignalTarget::Steps) => {
                     "srun runs nothing in it; --batch sends it to the script, --full to all processes"
                 }
                 _ => "it does not run",
@@ -139,7 +139,7 @@ async fn send_all(client: &Client, jobs: &[Seen], signal: &str, whom: Whom) -> R
             eprintln!("scancel: no process of job {} got the signal: {why}", seen.id());
         }
         // The signal may end the job before its sender has answered.
-        for _ in (0..LOOKS).take_while(|_| sent.is_err()) {
+        for _ in (0..MAX_POLLS).take_while(|_| sent.is_err()) {
             if found::job(client, job.id).await?.is_none_or(|now| now.token != job.token || !now.ending.is_empty()) {
                 continue 'jobs;
             }
@@ -151,40 +151,40 @@ async fn send_all(client: &Client, jobs: &[Seen], signal: &str, whom: Whom) -> R
 }
 
 /// Returns how many processes of the job got the signal.
-fn send_to(seen: &Seen, signal: &str, whom: Whom) -> Result<usize, Fault> {
+fn send_to(seen: &SlurmJob, signal: &str, whom: SignalTarget) -> Result<usize, SlurmError> {
     let id = seen.job.id;
     let on_machine = |part: &v1::PlacedPart| match (whom, part.first_rank) {
         // The other machines have no batch script, but a process that holds them: the job would end with it.
-        (Whom::Batch, 1..) => Ok(0),
-        (Whom::All, rank @ 1..) if seen.attached.once => send(id, rank, signal, Whom::Steps),
+        (SignalTarget::Batch, 1..) => Ok(0),
+        (SignalTarget::All, rank @ 1..) if seen.attached.once => send(id, rank, signal, SignalTarget::Steps),
         (whom, rank) => send(id, rank, signal, whom),
     };
     seen.job.parts.iter().map(on_machine).sum()
 }
 
-fn target(seen: Seen) -> Target {
+fn target(seen: SlurmJob) -> Target {
     (seen.job.id, seen.tasks)
 }
 
 /// The jobs that have not ended, and that the line chooses.
-async fn choose(client: &Client, line: &Line, named: &[Named]) -> Result<Vec<Seen>, Fault> {
+async fn choose(client: &Client, line: &Line, named: &[SlurmJobRef]) -> Result<Vec<SlurmJob>, SlurmError> {
     let mut users = users(line);
     if line.has("me") {
         users.push(shown_user(client).await?);
     }
     let mut seen = match named.is_empty() {
         true => {
-            found::all(client, &Sought { users: users.clone(), names: line.list("name"), ..Sought::default() }).await?
+            found::all(client, &SlurmJobQuery { users: users.clone(), names: line.list("name"), ..SlurmJobQuery::default() }).await?
         }
         false => found::named(client, named, false).await?,
     };
     let (nodes, states) = (nodes(line)?, states::read(&line.list("state"))?.unwrap_or_default());
     let filters: [Filter; 6] = [
         (users, |seen| seen.job.user.clone()),
-        (line.list("account"), Seen::account),
+        (line.list("account"), SlurmJob::account),
         (line.list("name"), |seen| seen.spec.name.clone()),
-        (line.list("partition"), Seen::partition),
-        (line.list("qos"), Seen::qos),
+        (line.list("partition"), SlurmJob::partition),
+        (line.list("qos"), SlurmJob::qos),
         (line.list("reservation"), |seen| seen.spec.reservation.clone()),
     ];
     seen.retain(|seen| {
@@ -197,7 +197,7 @@ async fn choose(client: &Client, line: &Line, named: &[Named]) -> Result<Vec<See
 }
 
 /// Clients also cancel what has ended, and what was never there.
-async fn end(client: &Client, (job_id, ranges): Target) -> Result<(), Fault> {
+async fn end(client: &Client, (job_id, ranges): Target) -> Result<(), SlurmError> {
     let ended = match ranges.is_empty() {
         true => cancel(client, job_id, user()).await,
         false => {
@@ -209,7 +209,7 @@ async fn end(client: &Client, (job_id, ranges): Target) -> Result<(), Fault> {
     match ended {
         Err(failure) if failure.code == NOT_FOUND || failure.reason == reason::ALREADY_ENDED.name => Ok(()),
         Err(failure) if failure.code == NOT_ALLOWED => {
-            Err(Fault::new(format!("Kill job error on job id {job_id}: Access/permission denied")))
+            Err(SlurmError::new(format!("Kill job error on job id {job_id}: Access/permission denied")))
         }
         ended => Ok(ended?),
     }

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use gpu_agent::agent::slurm::ranged;
+use gpu_agent::agent::slurm::hostlist;
 use proto::{Client, v1};
 use trace_simulator::slurm::machines;
 
@@ -13,12 +13,12 @@ use crate::array::all_indexes;
 use crate::connect::{client, runtime, user};
 use crate::exit::Failure;
 use crate::needs::Needs;
-use crate::selectors::{Found, Steer, Target, Word};
-use crate::slurm::fault::Fault;
-use crate::slurm::found::{self, Named, Sought};
+use crate::selectors::{ResolvedJobs, TaskAction, Target, JobSelector};
+use crate::slurm::fault::SlurmError;
+use crate::slurm::found::{self, SlurmJobRef, SlurmJobQuery};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, Yes};
-use crate::slurm::listed::Takes::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, Yes};
+use crate::slurm::listed::Arity::{Nothing, Value};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::times::limit_ms;
 use crate::slurm::{nodes, partitions};
@@ -52,9 +52,9 @@ write batch_script JOB [FILE], ping and version.",
 };
 
 /// Most names in a list of machines.
-const MACHINES: usize = 1_000_000;
+const MAX_HOSTLIST_NODES: usize = 1_000_000;
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let words: Vec<&str> = line.operands.iter().map(String::as_str).collect();
     let command = words.first().map(|word| word.to_ascii_lowercase()).unwrap_or_default();
     let rest = words.get(1..).unwrap_or_default();
@@ -65,17 +65,17 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
             println!("Slurmctld(primary) at {} is UP", status.leader_addr);
         }
         "show" => show_something(&line, rest, global)?,
-        "hold" | "uhold" => steer(Steer::Hold, rest, global)?,
-        "release" => steer(Steer::Release, rest, global)?,
-        "requeue" => steer(Steer::Requeue, rest, global)?,
+        "hold" | "uhold" => steer(TaskAction::Hold, rest, global)?,
+        "release" => steer(TaskAction::Release, rest, global)?,
+        "requeue" => steer(TaskAction::Requeue, rest, global)?,
         // Held first, or it could start again in between.
-        "requeuehold" => [Steer::Hold, Steer::Requeue].into_iter().try_for_each(|how| steer(how, rest, global))?,
+        "requeuehold" => [TaskAction::Hold, TaskAction::Requeue].into_iter().try_for_each(|how| steer(how, rest, global))?,
         "update" => update(rest, global)?,
         "write" if rest.first().is_some_and(|what| "batch_script".starts_with(*what)) => {
             write_script(&rest[1..], global)?;
         }
-        "" => return Err(Fault::new("a command is missing: scontrol --help lists them")),
-        other => return Err(Fault::new(format!("invalid keyword: {other}; scontrol --help lists what there is"))),
+        "" => return Err(SlurmError::new("a command is missing: scontrol --help lists them")),
+        other => return Err(SlurmError::new(format!("invalid keyword: {other}; scontrol --help lists what there is"))),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -85,7 +85,7 @@ fn begins(word: &str, name: &str, least: usize) -> bool {
     word.len() >= least && name.get(..word.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(word))
 }
 
-fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), Fault> {
+fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), SlurmError> {
     // `show job=17` is `show job 17`.
     let mut words = words.iter().flat_map(|word| word.split('='));
     let what = words.next().unwrap_or_default();
@@ -98,7 +98,7 @@ fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), Fa
         if what.len() > "hostlist".len() {
             names.sort_unstable();
         }
-        println!("{}", ranged(names.iter().map(String::as_str)));
+        println!("{}", hostlist(names.iter().map(String::as_str)));
         return Ok(());
     }
     if begins(what, "config", 1) {
@@ -118,62 +118,62 @@ fn show_something(line: &Line, words: &[&str], global: &Global) -> Result<(), Fa
             chosen(partitions, |partition| &partition.name, &names, "Partition")
                 .map(|partitions| partitions.iter().map(|partition| show::partition(partition, &nodes)).collect())
         } else {
-            Err(Fault::new(format!("invalid entity:{what} for keyword:show")))
+            Err(SlurmError::new(format!("invalid entity:{what} for keyword:show")))
         }
     })?;
     if records.is_empty() && begins(what, "jobs", 1) {
         println!("No jobs in the system");
     }
-    print_all(&records.iter().map(|record: &Record| show::printed(record, line.has("oneliner"))).collect::<Vec<_>>());
+    print_all(&records.iter().map(|record: &Record| show::format_record(record, line.has("oneliner"))).collect::<Vec<_>>());
     Ok(())
 }
 
 /// The names of a list, or of the job's machines.
-fn hosts(list: &str) -> Result<Vec<String>, Fault> {
+fn hosts(list: &str) -> Result<Vec<String>, SlurmError> {
     let own = || std::env::var("SLURM_JOB_NODELIST").unwrap_or_default();
     let list = if list.is_empty() { own() } else { list.to_owned() };
     if list.is_empty() {
-        return Err(Fault::new("host list is empty"));
+        return Err(SlurmError::new("host list is empty"));
     }
-    machines(&list, MACHINES).ok_or_else(|| Fault::new(format!("Invalid hostlist: {list}")))
+    machines(&list, MAX_HOSTLIST_NODES).ok_or_else(|| SlurmError::new(format!("Invalid hostlist: {list}")))
 }
 
 /// All things, or those that are named.
-fn chosen<T>(all: Vec<T>, name: fn(&T) -> &String, names: &str, kind: &str) -> Result<Vec<T>, Fault> {
+fn chosen<T>(all: Vec<T>, name: fn(&T) -> &String, names: &str, kind: &str) -> Result<Vec<T>, SlurmError> {
     if names.is_empty() {
         return Ok(all);
     }
-    let wanted = machines(names, MACHINES).unwrap_or_default();
+    let wanted = machines(names, MAX_HOSTLIST_NODES).unwrap_or_default();
     let found: Vec<T> = all.into_iter().filter(|one| wanted.contains(name(one))).collect();
-    if found.is_empty() { Err(Fault::named(format!("{kind} {names} not found"))) } else { Ok(found) }
+    if found.is_empty() { Err(SlurmError::named(format!("{kind} {names} not found"))) } else { Ok(found) }
 }
 
-async fn jobs(client: &Client, names: &str, details: bool) -> Result<Vec<Record>, Fault> {
-    let load = |fault: Fault| fault.of_call("slurm_load_jobs");
-    let named = Named::read_all(names).map_err(|_| load(Fault::new("Invalid job id specified")))?;
+async fn jobs(client: &Client, names: &str, details: bool) -> Result<Vec<Record>, SlurmError> {
+    let load = |fault: SlurmError| fault.of_call("slurm_load_jobs");
+    let named = SlurmJobRef::read_all(names).map_err(|_| load(SlurmError::new("Invalid job id specified")))?;
     let seen = match named.is_empty() {
-        true => found::all(client, &Sought { with_bodies: true, ..Sought::default() }).await,
+        true => found::all(client, &SlurmJobQuery { with_bodies: true, ..SlurmJobQuery::default() }).await,
         false => found::named(client, &named, true).await,
     };
     let seen = seen.map_err(load)?;
     if seen.is_empty() && !named.is_empty() {
-        return Err(load(Fault::new("Invalid job id specified")));
+        return Err(load(SlurmError::new("Invalid job id specified")));
     }
     Ok(seen.iter().map(|seen| show::job(seen, details)).collect())
 }
 
 /// The job ids of `17,18_5,19_[1-3]`. `how`: it is done at once to ranges of tasks that have not started, which have no ids
 /// then; `None` for an update.
-async fn ids(client: &Client, list: &str, how: Option<Steer>) -> Result<Vec<u64>, Fault> {
-    let wrong = |word: &str| Fault::new(format!("Invalid job id specified: {word}"));
-    let (all, mut ids) = (Named::read_all(list).map_err(|word| wrong(&word))?, Vec::new());
+async fn ids(client: &Client, list: &str, how: Option<TaskAction>) -> Result<Vec<u64>, SlurmError> {
+    let wrong = |word: &str| SlurmError::new(format!("Invalid job id specified: {word}"));
+    let (all, mut ids) = (SlurmJobRef::read_all(list).map_err(|word| wrong(&word))?, Vec::new());
     if all.is_empty() {
-        return Err(Fault::new("a job's id is missing"));
+        return Err(SlurmError::new("a job's id is missing"));
     }
-    for Named { id, indexes, .. } in all {
+    for SlurmJobRef { id, indexes, .. } in all {
         let word = if indexes.is_empty() { id.to_string() } else { format!("{id}_{}", all_indexes(&indexes)) };
-        let named: Word = word.parse().map_err(|_| wrong(&word))?;
-        for target in Found::named(client, &[named], false).await?.targets {
+        let named: JobSelector = word.parse().map_err(|_| wrong(&word))?;
+        for target in ResolvedJobs::named(client, &[named], false).await?.targets {
             let jobs = match (target, how) {
                 (Target::Job(job), _) => vec![job],
                 (Target::Tasks(some), Some(how)) => some.steer(client, how).await?.1,
@@ -187,22 +187,22 @@ async fn ids(client: &Client, list: &str, how: Option<Steer>) -> Result<Vec<u64>
     Ok(ids)
 }
 
-fn steer(how: Steer, words: &[&str], global: &Global) -> Result<(), Fault> {
+fn steer(how: TaskAction, words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let client = client(global)?;
     runtime()?.block_on(async {
         for job_id in ids(&client, &words.join(","), Some(how)).await? {
             let request = v1::SteerJobRequest { request_id: proto::request_id(), job_id, user: user() };
             let steered = match how {
-                Steer::Requeue => client.requeue_job(request).await,
-                Steer::Release => client.release_job(request).await,
-                Steer::Hold => client.hold_job(request).await,
+                TaskAction::Requeue => client.requeue_job(request).await,
+                TaskAction::Release => client.release_job(request).await,
+                TaskAction::Hold => client.hold_job(request).await,
             };
             match steered {
                 Err(error) if error.reason() == proto::reason::ALREADY_ENDED.name => {
                     let instead = format!("ares resubmit {} runs what has ended again", words.join(" "));
-                    return Err(Fault::new(format!("Job has already finished: {instead}")));
+                    return Err(SlurmError::new(format!("Job has already finished: {instead}")));
                 }
-                steered => steered.map_err(|error| Fault::from(error).behind(&format!("job {job_id}")))?,
+                steered => steered.map_err(|error| SlurmError::from(error).with_context(&format!("job {job_id}")))?,
             };
         }
         Ok(())
@@ -210,21 +210,21 @@ fn steer(how: Steer, words: &[&str], global: &Global) -> Result<(), Fault> {
 }
 
 /// `JobId=17 TimeLimit=+30`.
-fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
+fn update(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let (mut jobs, mut limit, mut wanted) = ("", None, v1::UpdateJobRequest { user: user(), ..Default::default() });
     let (mut needs, mut cpus) = (Needs::default(), None);
     let mut words = words.iter().copied();
     while let Some(word) = words.next() {
         // `update job 17` is `update job=17`.
         let (name, value) = word.split_once('=').unwrap_or_else(|| (word, words.next().unwrap_or_default()));
-        let number = || value.parse().map_err(|_| Fault::new(format!("Invalid numeric value in {word}")));
+        let number = || value.parse().map_err(|_| SlurmError::new(format!("Invalid numeric value in {word}")));
         match name.to_ascii_lowercase().as_str() {
             "job" | "jobid" => jobs = value,
             "timelimit" => limit = Some(value.to_owned()),
             "timelimit+" => limit = Some(format!("+{value}")),
             "timelimit-" => limit = Some(format!("-{value}")),
             "arraytaskthrottle" => {
-                let most = value.parse().map_err(|_| Fault::new(format!("Invalid ArrayTaskThrottle value: {value}")));
+                let most = value.parse().map_err(|_| SlurmError::new(format!("Invalid ArrayTaskThrottle value: {value}")));
                 wanted.array_limit = Some(most?);
             }
             "priority" => wanted.priority = Some(number()?),
@@ -235,7 +235,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
                 let count =
                     value.split('-').next().and_then(|least| least.parse::<u32>().ok()).filter(|count| *count > 0);
                 cpus = Some((
-                    count.ok_or_else(|| Fault::new(format!("Invalid numeric value in {word}")))?,
+                    count.ok_or_else(|| SlurmError::new(format!("Invalid numeric value in {word}")))?,
                     name == "numcpus",
                 ));
             }
@@ -244,9 +244,9 @@ fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
             "features" => needs.constraint = Some(value.to_owned()),
             "dependency" if ["", "0"].contains(&value) => needs.after = vec!["none".to_owned()],
             "dependency" => needs.after = value.split(',').map(str::to_owned).collect(),
-            "nodename" => return Err(Fault::new("update NodeName: ares node drain and ares node resume do that")),
+            "nodename" => return Err(SlurmError::new("update NodeName: ares node drain and ares node resume do that")),
             _ => {
-                return Err(Fault::new(format!("update {name} can't be had: scontrol --help lists what can")));
+                return Err(SlurmError::new(format!("update {name} can't be had: scontrol --help lists what can")));
             }
         }
     }
@@ -274,7 +274,7 @@ fn update(words: &[&str], global: &Global) -> Result<(), Fault> {
 }
 
 /// `gpu:2`, `gres/gpu:a100:2`, `gpu:a100`, `none`. As in Slurm it replaces the type, too.
-fn set_gpus(needs: &mut Needs, text: &str) -> Result<(), Fault> {
+fn set_gpus(needs: &mut Needs, text: &str) -> Result<(), SlurmError> {
     let words: Vec<&str> = text.trim_start_matches("gres").trim_start_matches(['/', ':']).split([':', '=']).collect();
     let read = match words[..] {
         _ if text.contains(',') => None,
@@ -285,7 +285,7 @@ fn set_gpus(needs: &mut Needs, text: &str) -> Result<(), Fault> {
         _ => None,
     };
     let (kind, count) =
-        read.ok_or_else(|| Fault::new(format!("Gres={text} can't be had: gpu:N and gpu:TYPE:N can")))?;
+        read.ok_or_else(|| SlurmError::new(format!("Gres={text} can't be had: gpu:N and gpu:TYPE:N can")))?;
     (needs.gpu_type, needs.gpus_per_node) = (vec![kind.to_owned()], Some(count));
     Ok(())
 }
@@ -308,16 +308,16 @@ fn changed(text: &str, present_ms: u64) -> Result<u64, Failure> {
     }
 }
 
-fn write_script(words: &[&str], global: &Global) -> Result<(), Fault> {
+fn write_script(words: &[&str], global: &Global) -> Result<(), SlurmError> {
     let client = client(global)?;
     let (job_id, script) = runtime()?.block_on(async {
-        let named = Named::read_all(words.first().copied().unwrap_or_default()).unwrap_or_default();
-        let job_id = named.first().ok_or_else(|| Fault::new("a job's id is missing"))?.id;
+        let named = SlurmJobRef::read_all(words.first().copied().unwrap_or_default()).unwrap_or_default();
+        let job_id = named.first().ok_or_else(|| SlurmError::new("a job's id is missing"))?.id;
         let body = found::job(&client, job_id).await?.and_then(|job| job.spec?.body).unwrap_or_default();
-        Ok::<_, Fault>((job_id, body.attached.unwrap_or_default().script))
+        Ok::<_, SlurmError>((job_id, body.attached.unwrap_or_default().script))
     })?;
     if script.is_empty() {
-        return Err(Fault::new(format!("job {job_id} came without a script")));
+        return Err(SlurmError::new(format!("job {job_id} came without a script")));
     }
     match words.get(1) {
         Some(&"-") => print!("{script}"),

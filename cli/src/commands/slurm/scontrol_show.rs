@@ -1,6 +1,6 @@
 //! What `scontrol show` prints: `Key=Value` words.
 
-use gpu_agent::agent::slurm::{CLUSTER, ranged};
+use gpu_agent::agent::slurm::{CLUSTER, hostlist};
 use proto::v1;
 
 use super::VERSION;
@@ -8,7 +8,7 @@ use crate::output::visible;
 use crate::slurm::found::MIN_JOB_AGE_MS;
 use crate::slurm::nodes::{State as NodeState, gres};
 use crate::slurm::partitions::has;
-use crate::slurm::seen::{NULL, Seen, or};
+use crate::slurm::seen::{NULL, SlurmJob, or};
 use crate::slurm::states::State;
 use crate::slurm::times::{full_span, moment};
 use crate::words::labelled;
@@ -16,7 +16,7 @@ use crate::words::labelled;
 /// Lines of words.
 pub type Record = Vec<Vec<(&'static str, String)>>;
 
-pub fn printed(record: &Record, in_one_line: bool) -> String {
+pub fn format_record(record: &Record, in_one_line: bool) -> String {
     let words = |words: &Vec<(&str, String)>| {
         words.iter().map(|(name, value)| format!("{name}={}", visible(value))).collect::<Vec<_>>().join(" ")
     };
@@ -32,7 +32,7 @@ fn yes(is_so: bool) -> String {
     if is_so { "YES" } else { "NO" }.to_owned()
 }
 
-pub fn job(seen: &Seen, details: bool) -> Record {
+pub fn job(seen: &SlurmJob, details: bool) -> Record {
     let account = nix::unistd::User::from_name(&seen.job.user).ok().flatten();
     let (uid, gid) = account.map_or((0, 0), |user| (user.uid.as_raw(), user.gid.as_raw()));
     let state = seen.state();
@@ -76,8 +76,8 @@ pub fn job(seen: &Seen, details: bool) -> Record {
         ],
         vec![("Partition", seen.partition())],
         vec![
-            ("ReqNodeList", or(&ranged(seen.shape.nodelist.iter().map(String::as_str)), NULL)),
-            ("ExcNodeList", or(&ranged(seen.shape.exclude.iter().map(String::as_str)), NULL)),
+            ("ReqNodeList", or(&hostlist(seen.shape.nodelist.iter().map(String::as_str)), NULL)),
+            ("ExcNodeList", or(&hostlist(seen.shape.exclude.iter().map(String::as_str)), NULL)),
         ],
         vec![("NodeList", or(&seen.node_list(), NULL))],
         vec![
@@ -132,7 +132,7 @@ pub fn node(node: &v1::Node, partitions: &[v1::Partition]) -> Record {
     let used = node.gpus.iter().filter(|gpu| gpu.token != 0).count();
     let own = partitions.iter().filter(|partition| has(partition, &node.name)).map(|partition| partition.name.as_str());
     let own = own.collect::<Vec<_>>().join(",");
-    let state = match NodeState::of(node) {
+    let state = match NodeState::from_node(node) {
         NodeState::Draining => "ALLOCATED+DRAIN".to_owned(),
         NodeState::Drained => "IDLE+DRAIN".to_owned(),
         state => state.name().to_ascii_uppercase(),
@@ -191,7 +191,7 @@ pub fn partition(partition: &v1::Partition, nodes: &[v1::Node]) -> Record {
             ("MaxTime", limit(seconds(partition.max_limit_ms))),
             ("MinNodes", "0".to_owned()),
         ],
-        vec![("Nodes", ranged(own.iter().map(|node| node.name.as_str())))],
+        vec![("Nodes", hostlist(own.iter().map(|node| node.name.as_str())))],
         vec![("OverSubscribe", yes(false)), ("PreemptMode", "OFF".to_owned())],
         vec![("State", "UP".to_owned()), ("TotalCPUs", cpus.to_string()), ("TotalNodes", own.len().to_string())],
         vec![("TRES", tres(cpus, own.iter().map(|node| node.mem_mib).sum(), gpus))],
@@ -217,13 +217,13 @@ mod tests {
     #[test]
     fn a_record_is_words_with_values() {
         let job = v1::Job { id: 17, state: "PENDING".into(), reason_code: "HELD".into(), ..Default::default() };
-        let seen = Seen::rows(job, None, 0).remove(0);
-        let lines = printed(&super::job(&seen, false), false);
+        let seen = SlurmJob::rows(job, None, 0).remove(0);
+        let lines = format_record(&super::job(&seen, false), false);
         assert!(lines.starts_with("JobId=17 JobName=\n   UserId="), "{lines}");
         assert!(lines.contains("\n   JobState=PENDING Reason=JobHeldUser Dependency=(null)\n"), "{lines}");
         let part = v1::PlacedPart { node: "n01".into(), gpu_slots: vec![0, 3], ..Default::default() };
         let runs = v1::Job { state: "RUNNING".into(), parts: vec![part], ..seen.job.clone() };
-        let line = printed(&super::job(&Seen::rows(runs, None, 0).remove(0), true), true);
+        let line = format_record(&super::job(&SlurmJob::rows(runs, None, 0).remove(0), true), true);
         assert!(line.contains(" NodeList=n01 BatchHost=n01 ") && line.contains("GRES=gpu:2(IDX:0,3)"), "{line}");
     }
 
@@ -241,10 +241,10 @@ mod tests {
             ..Default::default()
         };
         let main = v1::Partition { name: "main".into(), max_limit_ms: 3_600_000, ..Default::default() };
-        let shown = printed(&super::node(&node, std::slice::from_ref(&main)), true);
+        let shown = format_record(&super::node(&node, std::slice::from_ref(&main)), true);
         assert!(shown.contains(" CfgTRES=cpu=8,mem=0M,billing=8,gres/gpu=2 "), "{shown}");
         assert!(shown.ends_with(" AllocTRES=cpu=2,mem=0M,billing=2,gres/gpu=1"), "{shown}");
-        let shown = printed(&partition(&main, &[node]), true);
+        let shown = format_record(&partition(&main, &[node]), true);
         assert!(shown.contains("PartitionName=main ") && shown.contains(" MaxTime=01:00:00 "), "{shown}");
     }
 }

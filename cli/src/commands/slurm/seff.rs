@@ -8,10 +8,10 @@ use proto::v1;
 use super::COMMON;
 use crate::Global;
 use crate::connect::{client, runtime};
-use crate::slurm::fault::Fault;
-use crate::slurm::found::{self, Named};
+use crate::slurm::fault::SlurmError;
+use crate::slurm::found::{self, SlurmJobRef};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::seen::Seen;
+use crate::slurm::seen::SlurmJob;
 use crate::slurm::times::full_span;
 use crate::texts::memory;
 
@@ -25,22 +25,22 @@ pub static PROGRAM: Program = Program {
     runs_a_command: false,
 };
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
-    let named = Named::read_all(&line.operands.join(",")).unwrap_or_default();
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
+    let named = SlurmJobRef::read_all(&line.operands.join(",")).unwrap_or_default();
     if named.is_empty() {
-        return Err(Fault::new("name a job: seff 17"));
+        return Err(SlurmError::new("name a job: seff 17"));
     }
     let client = client(global)?;
     let mut seen = runtime()?.block_on(found::named(&client, &named, true))?;
     if seen.is_empty() {
-        return Err(Fault::new("Job not found."));
+        return Err(SlurmError::new("Job not found."));
     }
     // Of an array the tasks that ran, in their order.
     if seen.iter().any(|seen| seen.tasks.is_empty()) {
         seen.retain(|seen| seen.tasks.is_empty());
     }
     seen.sort_by_cached_key(|seen| seen.job.id);
-    seen.iter().for_each(|seen| print!("{}{}", told(seen), more(&seen.job)));
+    seen.iter().for_each(|seen| print!("{}{}", efficiency_report(seen), more(&seen.job)));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -54,7 +54,7 @@ fn size(mib: u64) -> String {
     if mib < 1_024 { format!("{mib}.00 MB") } else { format!("{:.2} GB", mib as f64 / 1_024.0) }
 }
 
-fn told(seen: &Seen) -> String {
+fn efficiency_report(seen: &SlurmJob) -> String {
     let last = seen.job.attempts.last().cloned().unwrap_or_default();
     let (nodes, cpus, run_s) = (seen.node_count(), seen.cpus(), seen.run_s());
     let cpu_s = (last.cpu_ms / 1_000) as i64;
@@ -134,7 +134,7 @@ mod tests {
             ..Default::default()
         };
         let ran = Some(Ran { started_unix_ms: 1_000, run_ms: 65_000 });
-        let told = told(&Seen::rows(job, ran, 0)[0]);
+        let told = efficiency_report(&SlurmJob::rows(job, ran, 0)[0]);
         for line in [
             "Job ID: 17\nCluster: ares\nUser: ana\nState: COMPLETED (exit code 0)\n",
             "CPU Efficiency: 25.00% of 00:04:20 core-walltime\n",

@@ -10,11 +10,11 @@ use super::{COMMON, print_each_time};
 use crate::Global;
 use crate::connect::{client, runtime};
 use crate::slurm::columns::{Piece, by_letters, by_names, line as printed};
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::filters::nodes as named_nodes;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::nodes::State;
 use crate::slurm::{nodes, partitions};
@@ -59,10 +59,10 @@ pub static PROGRAM: Program = Program {
     runs_a_command: false,
 };
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
     let runtime = runtime()?;
-    let wanted = Wanted::of(&line)?;
+    let wanted = SinfoQuery::of(&line)?;
     print_each_time(&line, || {
         let (nodes, partitions) = runtime.block_on(async {
             Ok::<_, proto::Error>((nodes::all(&client).await?, partitions::all(&client, true).await?))
@@ -71,7 +71,7 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
     })
 }
 
-struct Wanted {
+struct SinfoQuery {
     pieces: Option<Vec<Piece<Group>>>,
     /// The default format needs the width of the longest partition.
     default: fn(usize) -> String,
@@ -86,8 +86,8 @@ struct Wanted {
     exact: bool,
 }
 
-impl Wanted {
-    fn of(line: &Line) -> Result<Self, Fault> {
+impl SinfoQuery {
+    fn of(line: &Line) -> Result<Self, SlurmError> {
         let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
         let (long, by_node) = (line.has("long"), line.has("Node"));
         let default: fn(usize) -> String = match (line.has("list-reasons"), line.has("summarize"), by_node, long) {
@@ -164,7 +164,7 @@ impl Wanted {
                 groups.push(group);
             }
             own.retain(|node| self.has(node));
-            own.sort_by_key(|node| if self.is_by_node { State::Mixed } else { State::of(node) });
+            own.sort_by_key(|node| if self.is_by_node { State::Mixed } else { State::from_node(node) });
             for node in own {
                 let one = Group { partition: partition.clone(), nodes: vec![node.clone()] };
                 let at = *places.entry(key(&one)).or_insert(groups.len());
@@ -180,7 +180,7 @@ impl Wanted {
     }
 
     fn has(&self, node: &v1::Node) -> bool {
-        let state = State::of(node);
+        let state = State::from_node(node);
         (self.nodes.is_empty() || self.nodes.contains(&node.name))
             && (self.states.is_empty() || self.states.iter().any(|word| state.is(word)))
             && (!self.dead || state == State::Down)
@@ -192,7 +192,7 @@ impl Wanted {
 mod tests {
     use super::*;
 
-    fn told(words: &[&str]) -> Vec<String> {
+    fn rendered_lines(words: &[&str]) -> Vec<String> {
         let node = |name: &str, state: &str, leases| v1::Node {
             name: name.into(),
             state: state.into(),
@@ -207,13 +207,13 @@ mod tests {
             [node("n01", "READY", 0), node("n02", "READY", 0), node("n03", "READY", 1), node("n07", "READY", 0)];
         let main = v1::Partition { name: "main".into(), is_default: true, ..Default::default() };
         let line = PROGRAM.read(words.iter().map(|word| (*word).to_owned())).unwrap_or_default();
-        Wanted::of(&line).expect("good options").lines(&[main], &nodes)
+        SinfoQuery::of(&line).expect("good options").lines(&[main], &nodes)
     }
 
     #[test]
     fn the_default_has_slurms_columns() {
         assert_eq!(
-            told(&[]),
+            rendered_lines(&[]),
             [
                 "PARTITION AVAIL  TIMELIMIT  NODES  STATE NODELIST",
                 "main*        up   infinite      1  alloc n03",
@@ -224,13 +224,13 @@ mod tests {
 
     #[test]
     fn clients_get_what_they_ask_for() {
-        assert_eq!(told(&["-o", "%P"]), ["PARTITION", "main*"]);
-        assert_eq!(told(&["-aho", "%F/%C"]), ["1/3/0/4/1/31/0/32"]);
-        assert_eq!(told(&["-ho", "%c %n %f", "-n", "n01"]), ["8 n01 (null)"]);
+        assert_eq!(rendered_lines(&["-o", "%P"]), ["PARTITION", "main*"]);
+        assert_eq!(rendered_lines(&["-aho", "%F/%C"]), ["1/3/0/4/1/31/0/32"]);
+        assert_eq!(rendered_lines(&["-ho", "%c %n %f", "-n", "n01"]), ["8 n01 (null)"]);
         assert_eq!(
-            told(&["-ahNO", "nodehost:5,gres:12,gresused:12,statelong", "-t", "alloc"]),
+            rendered_lines(&["-ahNO", "nodehost:5,gres:12,gresused:12,statelong", "-t", "alloc"]),
             ["n03  gpu:h100:1  gpu:h100:1  allocated           "]
         );
-        assert_eq!(told(&["-h", "-o", "%8N|%10G", "-t", "alloc"]), ["n03     |gpu:h100:1"]);
+        assert_eq!(rendered_lines(&["-h", "-o", "%8N|%10G", "-t", "alloc"]), ["n03     |gpu:h100:1"]);
     }
 }

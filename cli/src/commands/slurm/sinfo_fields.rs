@@ -1,6 +1,6 @@
 //! The columns of `sinfo`.
 
-use gpu_agent::agent::slurm::{CLUSTER, ranged};
+use gpu_agent::agent::slurm::{CLUSTER, hostlist};
 use proto::v1;
 
 use crate::slurm::columns::{Field, field};
@@ -34,7 +34,7 @@ impl Group {
     }
 
     fn list(&self) -> String {
-        ranged(self.nodes.iter().map(|node| node.name.as_str()))
+        hostlist(self.nodes.iter().map(|node| node.name.as_str()))
     }
 
     /// In use, idle, out of service, and all.
@@ -44,14 +44,14 @@ impl Group {
             let (used, all) = of(node);
             let free = all - used.min(all);
             counts[0] += used;
-            counts[if State::of(node).is_in_service() { 1 } else { 2 }] += free;
+            counts[if State::from_node(node).is_in_service() { 1 } else { 2 }] += free;
             counts[3] += all;
         }
         counts
     }
 
     fn node_counts(&self) -> [u32; 4] {
-        self.counts(|node| (u32::from(State::of(node).is_in_use()), 1))
+        self.counts(|node| (u32::from(State::from_node(node).is_in_use()), 1))
     }
 }
 
@@ -139,9 +139,9 @@ pub const FIELDS: &[Field<Group>] = &[
     field("Size", 's', "JOB_SIZE", |_| "1-infinite".to_owned()),
     field("Sockets", 'X', "SOCKETS", one),
     field("SocketCoreThread", 'z', "S:C:T", |group| format!("1:{}:1", group.least(|node| node.cores.into()))),
-    field("StateCompact", 't', "STATE", |group| group.first(|node| State::of(node).short().to_owned())),
-    field("StateComplete", ' ', "STATECOMPLETE", |group| group.first(|node| State::of(node).name().to_owned())),
-    field("StateLong", 'T', "STATE", |group| group.first(|node| State::of(node).name().to_owned())),
+    field("StateCompact", 't', "STATE", |group| group.first(|node| State::from_node(node).short().to_owned())),
+    field("StateComplete", ' ', "STATECOMPLETE", |group| group.first(|node| State::from_node(node).name().to_owned())),
+    field("StateLong", 'T', "STATE", |group| group.first(|node| State::from_node(node).name().to_owned())),
     field("Threads", 'Z', "THREADS", one),
     field("Time", 'l', "TIMELIMIT", time),
     field("TimeStamp", 'H', "TIMESTAMP", unknown),

@@ -7,14 +7,14 @@ use super::{COMMON, print_all};
 use crate::Global;
 use crate::connect::{client, runtime};
 use crate::slurm::columns::{by_letters, line as printed};
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::filters::{Filter, passes, users};
-use crate::slurm::found::{self, Named, Sought};
+use crate::slurm::found::{self, SlurmJobRef, SlurmJobQuery};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Value};
 use crate::slurm::listed::{Opt, opt};
-use crate::slurm::seen::Seen;
+use crate::slurm::seen::SlurmJob;
 use crate::slurm::states::State;
 
 const NO_FACTORS: &str = "no factors are added up: ares policy show has the rules, ares why JOB the place of a job";
@@ -45,19 +45,19 @@ pub static PROGRAM: Program = Program {
     runs_a_command: false,
 };
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let jobs = line.list("jobs").join(",");
-    let jobs = Named::read_all(&jobs).map_err(|text| Fault::new(format!("Invalid job id: {text}")))?;
+    let jobs = SlurmJobRef::read_all(&jobs).map_err(|text| SlurmError::new(format!("Invalid job id: {text}")))?;
     let client = client(global)?;
     let seen = runtime()?.block_on(async {
         match jobs.is_empty() {
-            true => found::all(&client, &Sought { users: users(&line), ..Sought::default() }).await,
+            true => found::all(&client, &SlurmJobQuery { users: users(&line), ..SlurmJobQuery::default() }).await,
             false => found::named(&client, &jobs, false).await,
         }
     })?;
     let filters: [Filter; 2] =
-        [(users(&line), |seen| seen.job.user.clone()), (line.list("partition"), Seen::partition)];
-    let waits = |seen: &&Seen| seen.state() == State::Pending && filters.iter().all(|filter| passes(filter, seen));
+        [(users(&line), |seen| seen.job.user.clone()), (line.list("partition"), SlurmJob::partition)];
+    let waits = |seen: &&SlurmJob| seen.state() == State::Pending && filters.iter().all(|filter| passes(filter, seen));
     let (pieces, _) = by_letters("%.15i %9P %8u %.10Q %.7y %8a %8q", FIELDS);
     let heads = (!line.has("noheader")).then(|| printed(&pieces, None));
     let rows = seen.iter().filter(waits).map(|seen| printed(&pieces, Some(seen)));

@@ -10,14 +10,14 @@ use super::{COMMON, print_each_time};
 use crate::Global;
 use crate::connect::{client, runtime, shown_user};
 use crate::slurm::columns::{Piece, by_letters, by_names, line};
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::filters::{Filter, is_on, nodes, passes, users};
-use crate::slurm::found::{self, MIN_JOB_AGE_MS, Named, Sought};
+use crate::slurm::found::{self, MIN_JOB_AGE_MS, SlurmJobRef, SlurmJobQuery};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
-use crate::slurm::seen::{Seen, Unit};
+use crate::slurm::seen::{SlurmJob, Unit};
 use crate::slurm::states::{self, State};
 
 const SHORT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
@@ -94,15 +94,15 @@ pub static PROGRAM: Program = Program {
 };
 
 /// What is listed, and how.
-struct Wanted {
-    jobs: Vec<Named>,
+struct SqueueQuery {
+    jobs: Vec<SlurmJobRef>,
     /// `None` = all.
     states: Option<Vec<State>>,
     users: Vec<String>,
     is_of_others: bool,
     filters: [Filter; 6],
     nodes: Vec<String>,
-    pieces: Vec<Piece<Seen>>,
+    pieces: Vec<Piece<SlurmJob>>,
     /// The letters of the fields to sort by, and whether the order of each is turned round.
     sort: Vec<(char, bool)>,
     names: Vec<String>,
@@ -118,30 +118,30 @@ struct Row {
     line: String,
 }
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
     let runtime = runtime()?;
-    let mut wanted = Wanted::of(&line)?;
+    let mut wanted = SqueueQuery::of(&line)?;
     if line.has("me") || line.has("notme") {
         wanted.users = vec![runtime.block_on(shown_user(&client)).map_err(load)?];
     }
     print_each_time(&line, || runtime.block_on(wanted.list(&client)))
 }
 
-fn load(error: impl Into<Fault>) -> Fault {
+fn load(error: impl Into<SlurmError>) -> SlurmError {
     error.into().of_call("slurm_load_jobs")
 }
 
-impl Wanted {
-    fn of(line: &Line) -> Result<Self, Fault> {
+impl SqueueQuery {
+    fn of(line: &Line) -> Result<Self, SlurmError> {
         let mut operands = line.operands.iter();
         // A blank may stand before the list of this option alone.
         let behind = operands.next().filter(|_| line.has("jobs") && line.value("jobs") == Some(""));
         if let Some(stray) = line.operands.get(usize::from(behind.is_some())) {
-            return Err(Fault::new(format!("Unrecognized option: {stray}")));
+            return Err(SlurmError::new(format!("Unrecognized option: {stray}")));
         }
         let named = line.values("jobs").chain(behind.map(String::as_str)).collect::<Vec<_>>().join(",");
-        let jobs = Named::read_all(&named).map_err(|text| Fault::new(format!("Invalid job id: {text}")))?;
+        let jobs = SlurmJobRef::read_all(&named).map_err(|text| SlurmError::new(format!("Invalid job id: {text}")))?;
         let states = match (line.list("states"), line.has("start")) {
             (named, false) if named.is_empty() => Some(states::LIVE.to_vec()),
             (named, true) if named.is_empty() => Some(vec![State::Pending]),
@@ -153,10 +153,10 @@ impl Wanted {
             users: users(line),
             is_of_others: line.has("notme"),
             filters: [
-                (line.list("account"), Seen::account),
+                (line.list("account"), SlurmJob::account),
                 (line.list("name"), |seen| seen.spec.name.clone()),
-                (line.list("partition"), Seen::partition),
-                (line.list("qos"), Seen::qos),
+                (line.list("partition"), SlurmJob::partition),
+                (line.list("qos"), SlurmJob::qos),
                 (line.list("reservation"), |seen| seen.spec.reservation.clone()),
                 (line.list("licenses"), |seen| seen.spec.devices.keys().cloned().collect::<Vec<_>>().join(",")),
             ],
@@ -164,18 +164,18 @@ impl Wanted {
             pieces: pieces(line)?,
             sort: order(line.value("sort").unwrap_or(if line.has("start") { "S" } else { "P,t,-p" })),
             names: line.list("name"),
-            unit: Unit::of(line)?,
+            unit: Unit::from_options(line)?,
             with_heads: !line.has("noheader"),
             is_apart: line.has("array") || line.has("array-unique"),
         })
     }
 
     /// The lines to print.
-    async fn list(&self, client: &Client) -> Result<Vec<String>, Fault> {
+    async fn list(&self, client: &Client) -> Result<Vec<String>, SlurmError> {
         let since_ms = jiff::Timestamp::now().as_millisecond() - MIN_JOB_AGE_MS;
         let with_ended = self.states.as_ref().is_none_or(|states| states.iter().any(|state| state.has_ended()));
         let is_recent = |ended_ms: i64| ended_ms == 0 || ended_ms >= since_ms;
-        let rows = |seen: Seen| if is_recent(seen.ended_ms()) { self.rows(seen) } else { Vec::new() };
+        let rows = |seen: SlurmJob| if is_recent(seen.ended_ms()) { self.rows(seen) } else { Vec::new() };
         if self.jobs.is_empty() {
             let sought = self.sought(with_ended.then_some(since_ms));
             let rows = found::each(client, &sought, rows).await.map_err(load)?;
@@ -185,13 +185,13 @@ impl Wanted {
         if let ([one], false) = (self.jobs.as_slice(), seen.iter().any(|seen| is_recent(seen.ended_ms()))) {
             let job = found::job(client, one.id).await.map_err(load)?;
             if job.is_none_or(|job| !is_recent(job.ended_unix_ms)) {
-                return Err(load(Fault::new("Invalid job id specified")));
+                return Err(load(SlurmError::new("Invalid job id specified")));
             }
         }
         Ok(self.lines(seen.into_iter().flat_map(rows).collect()))
     }
 
-    fn sought(&self, ended_since_ms: Option<i64>) -> Sought {
+    fn sought(&self, ended_since_ms: Option<i64>) -> SlurmJobQuery {
         let shown = self.pieces.iter().filter_map(|piece| match piece {
             Piece::Column { field, .. } => Some(*field),
             Piece::Text(_) => None,
@@ -199,7 +199,7 @@ impl Wanted {
         let sorted = FIELDS.iter().filter(|field| self.sort.iter().any(|(letter, _)| field.letter == Some(*letter)));
         let with_bodies = shown.chain(sorted).any(|field| OF_BODY.contains(&field.name));
         let users = if self.is_of_others { Vec::new() } else { self.users.clone() };
-        Sought { ended_since_ms, users, names: self.names.clone(), with_bodies }
+        SlurmJobQuery { ended_since_ms, users, names: self.names.clone(), with_bodies }
     }
 
     /// The rows in their order, below the heads.
@@ -213,7 +213,7 @@ impl Wanted {
         heads.into_iter().chain(rows.into_iter().map(|row| row.line)).collect()
     }
 
-    fn has(&self, seen: &Seen) -> bool {
+    fn has(&self, seen: &SlurmJob) -> bool {
         self.states.as_ref().is_none_or(|states| states.contains(&seen.state()))
             && (self.users.is_empty() || self.users.contains(&seen.job.user) != self.is_of_others)
             && is_on(seen, &self.nodes)
@@ -221,9 +221,9 @@ impl Wanted {
     }
 
     /// Its line, if it is wanted; or one for each of its tasks, if that is asked for.
-    fn rows(&self, mut seen: Seen) -> Vec<Row> {
+    fn rows(&self, mut seen: SlurmJob) -> Vec<Row> {
         seen.unit = self.unit;
-        let row = |seen: &Seen| Row {
+        let row = |seen: &SlurmJob| Row {
             keys: self.sort.iter().map(|(letter, _)| key(seen, *letter)).collect(),
             line: line(&self.pieces, Some(seen)),
         };
@@ -235,7 +235,7 @@ impl Wanted {
     }
 }
 
-fn pieces(line: &Line) -> Result<Vec<Piece<Seen>>, Fault> {
+fn pieces(line: &Line) -> Result<Vec<Piece<SlurmJob>>, SlurmError> {
     let set = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let default = match (line.has("long"), line.has("start")) {
         (true, _) => LONG,
@@ -245,7 +245,7 @@ fn pieces(line: &Line) -> Result<Vec<Piece<Seen>>, Fault> {
     let (letters, names) = (line.value("format"), line.value("Format"));
     let is_plain = letters.is_none() && names.is_none() && default == SHORT;
     let (pieces, unknown) = match (letters, names) {
-        (Some(_), Some(_)) => return Err(Fault::new("-O (--Format) is incompatible with -o (--format)")),
+        (Some(_), Some(_)) => return Err(SlurmError::new("-O (--Format) is incompatible with -o (--format)")),
         (Some(letters), None) => by_letters(letters, FIELDS),
         (None, Some(names)) => by_names(names, FIELDS),
         (None, None) => match (set("SQUEUE_FORMAT").filter(|_| is_plain), set("SQUEUE_FORMAT2").filter(|_| is_plain)) {
@@ -265,7 +265,7 @@ fn order(fields: &str) -> Vec<(char, bool)> {
 }
 
 /// By what a field is sorted: a number, then a text.
-fn key(seen: &Seen, letter: char) -> (i64, String) {
+fn key(seen: &SlurmJob, letter: char) -> (i64, String) {
     let number = match letter {
         't' | 'T' => seen.state() as i64,
         'p' | 'Q' => seen.spec.priority.into(),
@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     /// The jobs of the design's example.
-    fn jobs() -> Vec<Seen> {
+    fn jobs() -> Vec<SlurmJob> {
         let job = |id, name: &str, state: &str, nodes: &[&str]| {
             let part = |node: &&str| v1::PlacedPart { node: (*node).to_owned(), ..Default::default() };
             let spec = Some(v1::JobSpec { name: name.into(), ..Default::default() });
@@ -308,13 +308,13 @@ mod tests {
             v1::Job { id, spec, user, state: state.into(), parts, reason_code, ..Default::default() }
         };
         let ran = Some(Ran { started_unix_ms: 1_000, run_ms: 65_000 });
-        let waits = Seen::rows(job(1003, "sweep", "PENDING", &[]), None, 0);
-        waits.into_iter().chain(Seen::rows(job(1002, "train", "RUNNING", &["n01", "n02"]), ran, 0)).collect()
+        let waits = SlurmJob::rows(job(1003, "sweep", "PENDING", &[]), None, 0);
+        waits.into_iter().chain(SlurmJob::rows(job(1002, "train", "RUNNING", &["n01", "n02"]), ran, 0)).collect()
     }
 
     fn printed(words: &[&str]) -> Vec<String> {
         let read = PROGRAM.read(words.iter().map(|word| (*word).to_owned())).unwrap_or_default();
-        let wanted = Wanted::of(&read).expect("good options");
+        let wanted = SqueueQuery::of(&read).expect("good options");
         wanted.lines(jobs().into_iter().flat_map(|seen| wanted.rows(seen)).collect())
     }
 

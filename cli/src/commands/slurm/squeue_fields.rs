@@ -1,9 +1,9 @@
 //! The columns of `squeue`.
 
-use gpu_agent::agent::slurm::{CLUSTER, ranged};
+use gpu_agent::agent::slurm::{CLUSTER, hostlist};
 
 use crate::slurm::columns::{Field, field};
-use crate::slurm::seen::{NULL, Seen, or};
+use crate::slurm::seen::{NULL, SlurmJob, or};
 use crate::slurm::states::State;
 use crate::slurm::times::{moment, short_span};
 
@@ -12,27 +12,27 @@ const NONE: &str = "N/A";
 pub const OF_BODY: [&str; 5] = ["Command", "Container", "STDERR", "STDOUT", "WorkDir"];
 
 /// What no job has here.
-fn none(_: &Seen) -> String {
+fn none(_: &SlurmJob) -> String {
     NONE.to_owned()
 }
 
-fn null(_: &Seen) -> String {
+fn null(_: &SlurmJob) -> String {
     NULL.to_owned()
 }
 
-fn zero(_: &Seen) -> String {
+fn zero(_: &SlurmJob) -> String {
     "0".to_owned()
 }
 
-fn account(seen: &Seen) -> Option<nix::unistd::User> {
+fn account(seen: &SlurmJob) -> Option<nix::unistd::User> {
     nix::unistd::User::from_name(&seen.job.user).ok()?
 }
 
-fn group(seen: &Seen) -> Option<nix::unistd::Group> {
+fn group(seen: &SlurmJob) -> Option<nix::unistd::Group> {
     nix::unistd::Group::from_gid(account(seen)?.gid).ok()?
 }
 
-fn reason_list(seen: &Seen) -> String {
+fn reason_list(seen: &SlurmJob) -> String {
     match seen.state() {
         State::Completed | State::Cancelled | State::NodeFail => seen.node_list(),
         state if state == State::Pending || state.has_ended() => format!("({})", seen.reason()),
@@ -40,34 +40,34 @@ fn reason_list(seen: &Seen) -> String {
     }
 }
 
-fn limit(seen: &Seen) -> String {
+fn limit(seen: &SlurmJob) -> String {
     if seen.limit_s() == 0 { "UNLIMITED".to_owned() } else { short_span(seen.limit_s()) }
 }
 
-fn used(seen: &Seen) -> String {
+fn used(seen: &SlurmJob) -> String {
     short_span(seen.run_s())
 }
 
-fn left(seen: &Seen) -> String {
+fn left(seen: &SlurmJob) -> String {
     if seen.limit_s() == 0 { "UNLIMITED".to_owned() } else { short_span(seen.limit_s() - seen.run_s()) }
 }
 
-fn starts(seen: &Seen) -> String {
+fn starts(seen: &SlurmJob) -> String {
     let at = if seen.started_ms() > 0 { seen.started_ms() } else { seen.job.latest_start_unix_ms };
     moment(at, NONE)
 }
 
-fn waited(seen: &Seen) -> String {
+fn waited(seen: &SlurmJob) -> String {
     let until = if seen.started_ms() > 0 { seen.started_ms() } else { seen.now_ms };
     ((until - seen.job.submitted_unix_ms).max(0) / 1_000).to_string()
 }
 
-fn tasks_of_node(seen: &Seen) -> String {
+fn tasks_of_node(seen: &SlurmJob) -> String {
     (seen.ntasks() / seen.node_count().max(1)).to_string()
 }
 
-pub const FIELDS: &[Field<Seen>] = &[
-    field("Account", 'a', "ACCOUNT", Seen::account),
+pub const FIELDS: &[Field<SlurmJob>] = &[
+    field("Account", 'a', "ACCOUNT", SlurmJob::account),
     field("AccrueTime", ' ', "ACCRUE_TIME", |seen| moment(seen.job.submitted_unix_ms, NONE)),
     field("admin_comment", ' ', "ADMIN_COMMENT", null),
     field("AllocNodes", ' ', "ALLOC_NODES", none),
@@ -82,7 +82,7 @@ pub const FIELDS: &[Field<Seen>] = &[
     field("BurstBufferState", ' ', "BURST_BUFFER_STATE", null),
     field("Cluster", ' ', "CLUSTER", |_| CLUSTER.to_owned()),
     field("ClusterFeature", ' ', "CLUSTER_FEATURES", null),
-    field("Command", 'o', "COMMAND", Seen::command),
+    field("Command", 'o', "COMMAND", SlurmJob::command),
     field("Comment", 'k', "COMMENT", |seen| or(&seen.comment(), NULL)),
     field("Container", ' ', "CONTAINER", |seen| or(&seen.spec.image, NULL)),
     field("ContainerID", ' ', "CONTAINERID", null),
@@ -94,12 +94,12 @@ pub const FIELDS: &[Field<Seen>] = &[
     field("Deadline", ' ', "DEADLINE", |seen| moment(seen.spec.deadline_unix_ms, NONE)),
     field("DelayBoot", ' ', "DELAY_BOOT", |_| "0:00".to_owned()),
     field("Dependency", 'E', "DEPENDENCY", |seen| or(&seen.dependency(), NULL)),
-    field("DerivedEC", ' ', "DERIVED_EC", Seen::exit_code),
+    field("DerivedEC", ' ', "DERIVED_EC", SlurmJob::exit_code),
     field("EligibleTime", ' ', "ELIGIBLE_TIME", |seen| {
         moment(seen.job.submitted_unix_ms.max(seen.spec.begin_unix_ms), NONE)
     }),
     field("EndTime", 'e', "END_TIME", |seen| moment(seen.ends_ms(), NONE)),
-    field("exit_code", ' ', "EXIT_CODE", Seen::exit_code),
+    field("exit_code", ' ', "EXIT_CODE", SlurmJob::exit_code),
     field("Feature", 'f', "FEATURES", |seen| or(&seen.shape.constraint, NULL)),
     field("Gres", 'b', "TRES_PER_NODE", |seen| or(&seen.gres_of_node(), NONE)),
     field("GroupID", 'G', "GROUP", |seen| account(seen).map_or_else(|| none(seen), |user| user.gid.to_string())),
@@ -107,7 +107,7 @@ pub const FIELDS: &[Field<Seen>] = &[
     field("HetJobID", ' ', "HET_JOB_ID", none),
     field("HetJobIDSet", ' ', "HET_JOB_ID_SET", none),
     field("HetJobOffset", ' ', "HET_JOB_OFFSET", none),
-    field("JobArrayID", 'i', "JOBID", Seen::id),
+    field("JobArrayID", 'i', "JOBID", SlurmJob::id),
     field("JobID", 'A', "JOBID", |seen| seen.job.id.to_string()),
     field("LastSchedEval", ' ', "LAST_SCHED_EVAL", none),
     field("Licenses", 'W', "LICENSES", |seen| or(&seen.licenses(), NULL)),
@@ -122,7 +122,7 @@ pub const FIELDS: &[Field<Seen>] = &[
     field("Name", 'j', "NAME", |seen| seen.spec.name.clone()),
     field("Network", ' ', "NETWORK", null),
     field("Nice", 'y', "NICE", |seen| seen.spec.nice.to_string()),
-    field("NodeList", 'N', "NODELIST", Seen::node_list).whole(),
+    field("NodeList", 'N', "NODELIST", SlurmJob::node_list).whole(),
     field("NTPerCore", ' ', "NTASKS_PER_CORE", none),
     field("NTPerNode", ' ', "NTASKS_PER_NODE", tasks_of_node),
     field("NTPerSocket", ' ', "NTASKS_PER_SOCKET", none),
@@ -132,18 +132,18 @@ pub const FIELDS: &[Field<Seen>] = &[
     field("NumTasks", ' ', "TASKS", |seen| seen.ntasks().to_string()),
     field("Origin", ' ', "ORIGIN", |_| "NA".to_owned()),
     field("OverSubscribe", 'h', "OVER_SUBSCRIBE", |_| "OK".to_owned()),
-    field("Partition", 'P', "PARTITION", Seen::partition),
+    field("Partition", 'P', "PARTITION", SlurmJob::partition),
     field("PendingTime", ' ', "PENDING_TIME", waited),
     field("PreemptTime", ' ', "PREEMPT_TIME", none),
     field("Priority", 'p', "PRIORITY", |seen| seen.spec.priority.to_string()),
     field("PriorityLong", 'Q', "PRIORITY", |seen| seen.spec.priority.to_string()),
     field("Profile", ' ', "PROFILE", |_| "NotSet".to_owned()),
-    field("QOS", 'q', "QOS", Seen::qos),
+    field("QOS", 'q', "QOS", SlurmJob::qos),
     field("Reason", 'r', "REASON", |seen| seen.reason().to_owned()),
     field("ReasonList", 'R', "NODELIST(REASON)", reason_list).whole(),
     field("Reboot", ' ', "REBOOT", zero),
-    field("ReqNodes", 'n', "REQ_NODES", |seen| ranged(seen.shape.nodelist.iter().map(String::as_str))),
-    field("ExcNodes", 'x', "EXC_NODES", |seen| ranged(seen.shape.exclude.iter().map(String::as_str))),
+    field("ReqNodes", 'n', "REQ_NODES", |seen| hostlist(seen.shape.nodelist.iter().map(String::as_str))),
+    field("ExcNodes", 'x', "EXC_NODES", |seen| hostlist(seen.shape.exclude.iter().map(String::as_str))),
     field("ReqSwitch", ' ', "REQ_SWITCH", zero),
     field("Requeue", ' ', "REQUEUE", |_| "1".to_owned()),
     field("Reservation", 'v', "RESERVATION", |seen| or(&seen.spec.reservation, NULL)),
@@ -166,8 +166,8 @@ pub const FIELDS: &[Field<Seen>] = &[
     field("TimeLeft", 'L', "TIME_LEFT", left).whole(),
     field("TimeLimit", 'l', "TIME_LIMIT", limit).whole(),
     field("TimeUsed", 'M', "TIME", used).whole(),
-    field("tres", ' ', "TRES_ALLOC", Seen::tres),
-    field("tres-alloc", ' ', "TRES_ALLOC", Seen::tres),
+    field("tres", ' ', "TRES_ALLOC", SlurmJob::tres),
+    field("tres-alloc", ' ', "TRES_ALLOC", SlurmJob::tres),
     field("tres-bind", ' ', "TRES_BIND", none),
     field("tres-freq", ' ', "TRES_FREQ", none),
     field("tres-per-job", ' ', "TRES_PER_JOB", none),

@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
-use gpu_agent::discovery::amd::SELECTED;
+use gpu_agent::discovery::amd::VISIBLE_DEVICES;
 use gpu_agent::huge_pages;
 use proto::v1;
 use trace_simulator::slurm::machines;
@@ -18,14 +18,14 @@ use crate::connect::{client, runtime, user};
 use crate::signals::Signals;
 use crate::slurm::allocation::{HOLDS, Holder, granted, until};
 use crate::slurm::claims::Claims;
-use crate::slurm::fault::Fault;
-use crate::slurm::getopt::{Line, Program, Said};
-use crate::slurm::layout::{Gpus, Place, Wanted};
-use crate::slurm::listed::Here::{But, Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Perhaps, Value};
+use crate::slurm::fault::SlurmError;
+use crate::slurm::getopt::{Line, Program, ParsedOption};
+use crate::slurm::layout::{Gpus, AllocatedNode, LayoutRequest};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Perhaps, Value};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::states::State;
-use crate::slurm::step::beside;
+use crate::slurm::step::exec_command;
 use crate::slurm::submit_options::{ALIASES, SHARED};
 use crate::slurm::tasks::{Sink, Step};
 use crate::slurm::times::limit_ms;
@@ -133,18 +133,18 @@ const BASE: [&str; 7] = ["HOME", "LOGNAME", "PATH", "SHELL", "TMPDIR", "USER", "
 /// Variables that `--pty` leaves as the job has them, so that srun in its shell still starts all tasks.
 const OF_JOB: [&str; 4] = ["SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES", "SLURM_TASKS_PER_NODE"];
 /// Between two looks for room.
-const AGAIN: Duration = Duration::from_millis(200);
+const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if line.operands.is_empty() {
-        return Err(Fault::new("No command given to execute."));
+        return Err(SlurmError::new("No command given to execute."));
     }
     if let Some(mpi) = line.value("mpi").filter(|mpi| !["none", "list", "openmpi"].contains(mpi)) {
-        return Err(Fault::new(format!("--mpi={mpi} can't be had: mpirun within the job starts tasks that need PMI")));
+        return Err(SlurmError::new(format!("--mpi={mpi} can't be had: mpirun within the job starts tasks that need PMI")));
     }
     request::check_distribution(&line)?;
     let named = line.value("jobid").map(str::to_owned).or_else(|| variable("SLURM_JOB_ID"));
@@ -153,11 +153,11 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
         None if line.has("pty") || line.has("container-image") => return by_run(&line, global),
         None => return runtime()?.block_on(alone(&line, global)),
     };
-    let job_id = named.parse().map_err(|_| Fault::new(format!("Invalid job id: {named}")))?;
+    let job_id = named.parse().map_err(|_| SlurmError::new(format!("Invalid job id: {named}")))?;
     let is_inside = variable("ARES_JOB_ID").is_some_and(|own| own == named);
     if let Some(other) = typed(&line).iter().find(|said| said.name.starts_with("container-") && !line.has("pty")) {
         let why = "a step runs in the image of its job, which sbatch --container-image names";
-        return Err(Fault::new(format!("--{} can't be had within a job: {why}", other.name)));
+        return Err(SlurmError::new(format!("--{} can't be had within a job: {why}", other.name)));
     }
     let places = if is_inside && variable("ARES_NODES").as_deref() == Some("1") {
         vec![here()]
@@ -174,10 +174,10 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
 
 /// The job that srun is called in, if that was submitted without Slurm's variables. A job of its own would run beside the
 /// GPUs that this one holds.
-fn job_of_ares() -> Result<Option<String>, Fault> {
+fn job_of_ares() -> Result<Option<String>, SlurmError> {
     let Some(job_id) = variable("ARES_JOB_ID") else { return Ok(None) };
     if ["ARES_NODES", "WORLD_SIZE"].into_iter().filter_map(variable).any(|count| count != "1") {
-        return Err(Fault::new(format!(
+        return Err(SlurmError::new(format!(
             "job {job_id} runs its command several times, and each would start all tasks: leave srun out, or submit the \
              script with sbatch"
         )));
@@ -186,39 +186,39 @@ fn job_of_ares() -> Result<Option<String>, Fault> {
 }
 
 /// The machine of a job that has no other.
-fn here() -> Place {
+fn here() -> AllocatedNode {
     let cores = variable("SLURM_CPUS_ON_NODE").and_then(|cores| cores.parse().ok());
     let cores = cores.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, |cores| cores.get() as u32));
-    Place { name: variable("ARES_NODE").unwrap_or_default(), rank: 0, cores, gpus: gpus(), is_here: true }
+    AllocatedNode { name: variable("ARES_NODE").unwrap_or_default(), rank: 0, cores, gpus: gpus(), is_here: true }
 }
 
 /// The GPUs of the job on this machine.
 fn gpus() -> Vec<String> {
-    let listed = [SELECTED, "CUDA_VISIBLE_DEVICES"].into_iter().find_map(variable).unwrap_or_default();
+    let listed = [VISIBLE_DEVICES, "CUDA_VISIBLE_DEVICES"].into_iter().find_map(variable).unwrap_or_default();
     listed.split(',').filter(|gpu| !gpu.is_empty()).map(str::to_owned).collect()
 }
 
-fn places(job_id: u64, is_inside: bool, global: &Global) -> Result<Vec<Place>, Fault> {
+fn places(job_id: u64, is_inside: bool, global: &Global) -> Result<Vec<AllocatedNode>, SlurmError> {
     let client = client(global)?;
     let job = runtime()?.block_on(found::job(&client, job_id))?;
     let job = job.filter(|job| !job.parts.is_empty());
     let job =
-        job.ok_or_else(|| Fault::new(format!("Unable to confirm allocation for job {job_id}: it does not run")))?;
+        job.ok_or_else(|| SlurmError::new(format!("Unable to confirm allocation for job {job_id}: it does not run")))?;
     Ok(places_of(&job, variable("ARES_NODE").filter(|_| is_inside).as_deref()))
 }
 
 /// `own`: the machine of the job that srun runs on.
-fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<Place> {
+fn places_of(job: &v1::Job, own: Option<&str>) -> Vec<AllocatedNode> {
     let place = |part: &v1::PlacedPart| {
         let is_here = own == Some(part.node.as_str());
         let there = 0..part.gpu_slots.len() / part.ranks.max(1) as usize;
         let gpus = if is_here { gpus() } else { there.map(|place| format!("{}.gpu{place}", part.node)).collect() };
-        Place { name: part.node.clone(), rank: part.first_rank, cores: part.cores.max(1), gpus, is_here }
+        AllocatedNode { name: part.node.clone(), rank: part.first_rank, cores: part.cores.max(1), gpus, is_here }
     };
     job.parts.iter().map(place).collect()
 }
 
-fn step(line: &Line, wanted: Wanted, job_id: u64, places: &[Place]) -> Result<Step, Fault> {
+fn step(line: &Line, wanted: LayoutRequest, job_id: u64, places: &[AllocatedNode]) -> Result<Step, SlurmError> {
     let claims = Claims::here()?;
     let mut is_told = false;
     let (number, parts) = loop {
@@ -230,7 +230,7 @@ fn step(line: &Line, wanted: Wanted, job_id: u64, places: &[Place]) -> Result<St
         if !std::mem::replace(&mut is_told, true) {
             eprintln!("srun: Job {job_id} step creation temporarily disabled, retrying (Requested nodes are busy)");
         }
-        std::thread::sleep(AGAIN);
+        std::thread::sleep(PLACEMENT_RETRY_INTERVAL);
     };
     let sink = |name: &str| line.value(name).map(Sink::read);
     let limit = line.value("time").map(|text| limit_ms("--time", text)).transpose()?.map(Duration::from_millis);
@@ -254,14 +254,14 @@ fn step(line: &Line, wanted: Wanted, job_id: u64, places: &[Place]) -> Result<St
 }
 
 /// The options that were typed, without those that the environment says.
-fn typed(line: &Line) -> &[Said] {
+fn typed(line: &Line) -> &[ParsedOption] {
     line.said.get(line.inherited..).unwrap_or_default()
 }
 
-fn wanted(line: &Line) -> Result<Wanted, Fault> {
+fn wanted(line: &Line) -> Result<LayoutRequest, SlurmError> {
     let list = |name: &str| {
         let named = line.value(name).unwrap_or_default();
-        machines(named, 100_000).ok_or_else(|| Fault::new(format!("'{named}' invalid entry for --{name}")))
+        machines(named, 100_000).ok_or_else(|| SlurmError::new(format!("'{named}' invalid entry for --{name}")))
     };
     let is_typed = |name: &str| typed(line).iter().any(|said| said.name == name);
     let count = |name: &str| line.value(name).and_then(|value| value.rsplit([':', '=']).next()?.parse::<u32>().ok());
@@ -278,7 +278,7 @@ fn wanted(line: &Line) -> Result<Wanted, Fault> {
     // The job's own number of tasks does not count for a step that names another one for each machine.
     let tasks = line.number("ntasks")?.filter(|_| is_typed("ntasks") || !is_typed("ntasks-per-node"));
     let on_node = line.number("ntasks-per-node")?.filter(|_| is_typed("ntasks-per-node") || !is_typed("ntasks"));
-    Ok(Wanted {
+    Ok(LayoutRequest {
         nodes,
         tasks,
         on_node,
@@ -308,12 +308,12 @@ fn environment(line: &Line) -> BTreeMap<String, String> {
 }
 
 /// Puts this terminal at one command of the job. Returns only a failure.
-fn on_terminal(line: &Line, job_id: u64, places: &[Place]) -> Result<Fault, Fault> {
+fn on_terminal(line: &Line, job_id: u64, places: &[AllocatedNode]) -> Result<SlurmError, SlurmError> {
     let mut named = wanted(line)?.named;
     if named.is_empty() {
         named.extend(places.iter().filter(|place| place.is_here).map(|place| place.name.clone()));
     }
-    let one = Wanted { tasks: Some(1), named, overlaps: true, ..Wanted::default() };
+    let one = LayoutRequest { tasks: Some(1), named, overlaps: true, ..LayoutRequest::default() };
     let step = step(line, one, job_id, places)?;
     let own = step.first_variables().into_iter().filter(|(name, _)| !OF_JOB.contains(&name.as_str()));
     let mut command;
@@ -323,7 +323,7 @@ fn on_terminal(line: &Line, job_id: u64, places: &[Place]) -> Result<Fault, Faul
             command.envs(&step.env).envs(own);
         }
         Some(place) => {
-            command = beside(job_id, place.rank)?;
+            command = exec_command(job_id, place.rank)?;
             command.args(own.map(|(name, value)| format!("--env={name}={value}")));
             command.args(["--pty", "--", &line.operands[0]]);
         }
@@ -337,9 +337,9 @@ fn job_name(line: &Line) -> &str {
 }
 
 /// Runs the tasks as the one step of a job of their own, which ends with them and with srun.
-async fn alone(line: &Line, global: &Global) -> Result<ExitCode, Fault> {
+async fn alone(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let client = client(global)?;
-    let failed = |fault: Fault| fault.behind("Unable to allocate resources");
+    let failed = |fault: SlurmError| fault.with_context("Unable to allocate resources");
     let holder = request::Program { command: line.operands.clone(), script: HOLDS.to_owned(), words: Vec::new() };
     let spec = request::described(&client, line, job_name(line), holder).await.map_err(failed)?;
     let mut signals = Signals::unless_nohup()?;
@@ -371,7 +371,7 @@ async fn alone(line: &Line, global: &Global) -> Result<ExitCode, Fault> {
 }
 
 /// Returns the tasks' exit code, and whether the job has ended.
-async fn run_within(line: &Line, spec: &v1::JobSpec, follower: &Follower, job_id: u64) -> Result<(u8, bool), Fault> {
+async fn run_within(line: &Line, spec: &v1::JobSpec, follower: &Follower, job_id: u64) -> Result<(u8, bool), SlurmError> {
     let mut starts = std::pin::pin!(granted(follower, job_id));
     let job = match tokio::time::timeout(Duration::from_secs(2), &mut starts).await {
         Ok(job) => job?,
@@ -393,11 +393,11 @@ async fn run_within(line: &Line, spec: &v1::JobSpec, follower: &Follower, job_id
     step.env.extend(submitted);
     let (tell, ended) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || tell.send(step.run()));
-    let code = ended.await.map_err(|_| Fault::new("the tasks were lost sight of"))??;
+    let code = ended.await.map_err(|_| SlurmError::new("the tasks were lost sight of"))??;
     holder.end(code);
     let job = until(follower, job_id, |now| now.token != job.token).await?;
-    if !matches!(State::of(&job), State::Completed | State::Failed) {
-        let how = if job.result.is_some() { State::of(&job).name() } else { "its machines were taken from it" };
+    if !matches!(State::from_job(&job), State::Completed | State::Failed) {
+        let how = if job.result.is_some() { State::from_job(&job).name() } else { "its machines were taken from it" };
         eprintln!("srun: error: job {job_id} has ended: {how}");
     }
     Ok((code, job.result.is_some()))
@@ -408,18 +408,18 @@ fn of_step(line: &Line, submitted: &BTreeMap<String, String>) -> Line {
     let mut said = line.said[..line.inherited].to_vec();
     said.extend(typed(line).iter().filter(|said| OF_STEP.contains(&said.name)).cloned());
     for (name, variable) in [("ntasks", "SLURM_NTASKS"), ("ntasks-per-node", "SLURM_NTASKS_PER_NODE")] {
-        said.extend(submitted.get(variable).map(|count| Said { name, value: Some(count.clone()) }));
+        said.extend(submitted.get(variable).map(|count| ParsedOption { name, value: Some(count.clone()) }));
     }
     Line { said, ..line.clone() }
 }
 
 /// Runs one task that has this terminal or an image as the only process of a job, by `ares run`.
-fn by_run(line: &Line, global: &Global) -> Result<ExitCode, Fault> {
+fn by_run(line: &Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let is_one = |name: &str| line.value(name).is_none_or(|count| count == "1");
     let is_plain = !typed(line).iter().any(|said| OF_TASKS.contains(&said.name));
     if !(line.has("pty") || is_plain && ["nodes", "ntasks", "ntasks-per-node"].into_iter().all(is_one)) {
         let instead = "ares run --image IMAGE --all-ranks --ranks-per-node N starts them";
-        return Err(Fault::new(format!("--container-image can't be had for several tasks: {instead}")));
+        return Err(SlurmError::new(format!("--container-image can't be had for several tasks: {instead}")));
     }
     let client = client(global)?;
     let mut options = runtime()?.block_on(request::options(&client, line, job_name(line)))?;
@@ -440,17 +440,17 @@ mod tests {
 
     #[test]
     fn a_step_is_described_by_its_options() {
-        let any = Wanted { cpus: 1, ..Wanted::default() };
+        let any = LayoutRequest { cpus: 1, ..LayoutRequest::default() };
         for (words, told) in [
             ("hostname", any.clone()),
             (
                 "-N1 -n1 -w n[02] hostname -n",
-                Wanted { nodes: Some(1), tasks: Some(1), named: vec!["n02".into()], ..any.clone() },
+                LayoutRequest { nodes: Some(1), tasks: Some(1), named: vec!["n02".into()], ..any.clone() },
             ),
-            ("--ntasks-per-node=2 -c4 x", Wanted { on_node: Some(2), cpus: 4, ..any.clone() }),
-            ("--gres=gpu:a100:2 --overlap x", Wanted { gpus: Gpus::OfNode(2), overlaps: true, ..any.clone() }),
-            ("-N 2 --gpus=8 x", Wanted { nodes: Some(2), gpus: Gpus::OfNode(4), ..any.clone() }),
-            ("-n 4 --gpus-per-task 1 x", Wanted { tasks: Some(4), gpus: Gpus::OfTask(1), ..any.clone() }),
+            ("--ntasks-per-node=2 -c4 x", LayoutRequest { on_node: Some(2), cpus: 4, ..any.clone() }),
+            ("--gres=gpu:a100:2 --overlap x", LayoutRequest { gpus: Gpus::OfNode(2), overlaps: true, ..any.clone() }),
+            ("-N 2 --gpus=8 x", LayoutRequest { nodes: Some(2), gpus: Gpus::OfNode(4), ..any.clone() }),
+            ("-n 4 --gpus-per-task 1 x", LayoutRequest { tasks: Some(4), gpus: Gpus::OfTask(1), ..any.clone() }),
         ] {
             assert_eq!(wanted(&read(words)), Ok(told), "{words}");
         }

@@ -8,10 +8,10 @@ use super::COMMON;
 use crate::Global;
 use crate::connect::calls::read_mode;
 use crate::connect::{client, runtime, shown_user};
-use crate::slurm::fault::Fault;
+use crate::slurm::fault::SlurmError;
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, Yes};
-use crate::slurm::listed::Takes::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, Yes};
+use crate::slurm::listed::Arity::{Nothing, Value};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::table::{Column, Table, column};
 
@@ -61,7 +61,7 @@ static COLUMNS: [Column<Row>; 7] = [
     }),
 ];
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     let format = line.value("format").unwrap_or("Account,User,RawShares,NormShares,RawUsage,EffectvUsage,FairShare");
     let table = Table::new(format, &COLUMNS, &line)?;
     let client = client(global)?;

@@ -7,13 +7,13 @@ use proto::v1;
 use super::{COMMON, print_all};
 use crate::Global;
 use crate::agents::measured::measure;
-use crate::agents::source::{patience, readable};
+use crate::agents::source::{agent_timeout, readable};
 use crate::connect::{client, runtime};
-use crate::slurm::fault::Fault;
-use crate::slurm::found::{self, Named};
+use crate::slurm::fault::SlurmError;
+use crate::slurm::found::{self, SlurmJobRef};
 use crate::slurm::getopt::{Line, Program};
-use crate::slurm::listed::Here::{But, Idle, No, Yes};
-use crate::slurm::listed::Takes::{Nothing, Value};
+use crate::slurm::listed::Support::{But, Idle, No, Yes};
+use crate::slurm::listed::Arity::{Nothing, Value};
 use crate::slurm::listed::{Opt, opt};
 use crate::slurm::seen::Unit;
 use crate::slurm::table::{Column, Table, column};
@@ -57,8 +57,8 @@ struct Row {
 /// Makes one figure of those of all ranks or GPUs.
 type Fold = fn(Vec<u64>) -> Option<u64>;
 const MEAN: Fold = |all| all.iter().sum::<u64>().checked_div(all.len() as u64);
-const MOST: Fold = |all| all.into_iter().max();
-const LEAST: Fold = |all| all.into_iter().min();
+const MAXIMUM: Fold = |all| all.into_iter().max();
+const MINIMUM: Fold = |all| all.into_iter().min();
 const TOTAL: Fold = |all| all.into_iter().reduce(u64::saturating_add);
 
 impl Row {
@@ -83,7 +83,7 @@ impl Row {
             gpu_mem_mib: fold(self.gpus.iter().map(|gpu| gpu.mem_mib).collect()).unwrap_or(0),
             gpu_busy_pct: busy.and_then(|busy| u32::try_from(busy).ok()),
         };
-        used.told(self.unit)
+        used.render(self.unit)
     }
 }
 
@@ -103,37 +103,37 @@ const COLUMNS: &[Column<Row>] = &[
     column("MaxDiskRead", 12, nothing),
     column("MaxDiskWrite", 12, nothing),
     column("MaxPages", 8, nothing),
-    column("MaxRSS", 10, |row| row.unit.used(row.of_ranks(MOST, |rank| rank.peak_mem_mib))),
+    column("MaxRSS", 10, |row| row.unit.used(row.of_ranks(MAXIMUM, |rank| rank.peak_mem_mib))),
     column("MaxRSSNode", 10, |row| row.largest().map(|(node, _)| node.clone()).unwrap_or_default()),
     column("MaxRSSTask", 10, |row| row.largest().map(|(_, rank)| rank.rank.to_string()).unwrap_or_default()),
     column("MaxVMSize", 10, nothing),
-    column("MinCPU", 10, |row| row.cpu(LEAST)),
+    column("MinCPU", 10, |row| row.cpu(MINIMUM)),
     column("Nodelist", 20, |row| row.nodes.clone()),
     column("NTasks", 8, |row| row.ranks.len().to_string()),
     column("TRESUsageInAve", 14, |row| row.tres(MEAN)),
-    column("TRESUsageInMax", 14, |row| row.tres(MOST)),
-    column("TRESUsageInMin", 14, |row| row.tres(LEAST)),
+    column("TRESUsageInMax", 14, |row| row.tres(MAXIMUM)),
+    column("TRESUsageInMin", 14, |row| row.tres(MINIMUM)),
     column("TRESUsageInTot", 14, |row| row.tres(TOTAL)),
 ];
 
-pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
+pub fn run(line: Line, global: &Global) -> Result<ExitCode, SlurmError> {
     if line.has("helpformat") {
         COLUMNS.iter().for_each(|column| println!("{}", column.name));
         return Ok(ExitCode::SUCCESS);
     }
     let jobs = [line.list("jobs"), line.operands.clone()].concat().join(",");
-    let jobs = Named::read_all(&jobs).map_err(|text| Fault::new(format!("Invalid job id: {text}")))?;
+    let jobs = SlurmJobRef::read_all(&jobs).map_err(|text| SlurmError::new(format!("Invalid job id: {text}")))?;
     if jobs.is_empty() {
-        return Err(Fault::new("name a job: sstat -j 17"));
+        return Err(SlurmError::new("name a job: sstat -j 17"));
     }
-    let (table, unit) = (Table::new(line.value("format").unwrap_or(NORMAL), COLUMNS, &line)?, Unit::of(&line)?);
+    let (table, unit) = (Table::new(line.value("format").unwrap_or(NORMAL), COLUMNS, &line)?, Unit::from_options(&line)?);
     let client = client(global)?;
     let (mut rows, mut faults) = (Vec::new(), Vec::new());
     runtime()?.block_on(async {
         for seen in found::named(&client, &jobs, false).await?.iter().filter(|seen| seen.job.token != 0) {
             let job = readable(&client, seen.job.id).await?;
             let mut row = Row { id: seen.id(), nodes: seen.node_list(), unit, ranks: Vec::new(), gpus: Vec::new() };
-            for machine in measure(&client, &job, patience(&client)).await {
+            for machine in measure(&client, &job, agent_timeout(&client)).await {
                 match machine.told {
                     Ok(told) => {
                         row.ranks.extend(told.ranks.into_iter().map(|rank| (machine.node.clone(), rank)));
@@ -144,12 +144,12 @@ pub fn run(line: Line, global: &Global) -> Result<ExitCode, Fault> {
             }
             rows.extend(Some(row).filter(|row| !row.ranks.is_empty()));
         }
-        Ok::<_, Fault>(())
+        Ok::<_, SlurmError>(())
     })?;
     print_all(&table.lines(&rows));
     match (faults.is_empty(), rows.is_empty()) {
-        (false, _) => Err(Fault::new(faults.join("; "))),
-        (true, true) => Err(Fault::new("no steps running for such a job: sacct and seff tell of jobs that have ended")),
+        (false, _) => Err(SlurmError::new(faults.join("; "))),
+        (true, true) => Err(SlurmError::new("no steps running for such a job: sacct and seff tell of jobs that have ended")),
         (true, false) => Ok(ExitCode::SUCCESS),
     }
 }

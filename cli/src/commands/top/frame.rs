@@ -9,14 +9,14 @@ use crate::texts::waits::reason;
 use crate::words::moment;
 
 /// Of the overview: machines in trouble that it names.
-const TROUBLED: usize = 3;
+const MAX_UNHEALTHY_NODES: usize = 3;
 /// Characters of a name in a column.
-const NAME: usize = 24;
+const MAX_NAME_CHARS: usize = 24;
 const BOLD: &str = "1";
 const DIM: &str = "2";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shown {
+pub(super) enum Pane {
     Overview,
     Map,
     Jobs,
@@ -49,7 +49,7 @@ impl<'a> Frame<'a> {
     }
 
     /// The overview has at most `rows` lines, if these are enough for its head; the others have all.
-    pub(super) fn lines(&self, shown: Shown, rows: usize) -> Vec<String> {
+    pub(super) fn lines(&self, shown: Pane, rows: usize) -> Vec<String> {
         let sentence = wrapped(&glance::sentence(self.overview), if self.cuts { self.columns } else { usize::MAX });
         let mut lines: Vec<String> = sentence.iter().map(|line| self.styled(BOLD, line)).collect();
         let left = |lines: &[String]| rows.saturating_sub(lines.len() + 1);
@@ -57,18 +57,18 @@ impl<'a> Frame<'a> {
             lines.extend((!more.is_empty()).then(String::new).into_iter().chain(more));
         };
         match shown {
-            Shown::Overview => {
-                add(&mut lines, self.troubles(TROUBLED));
+            Pane::Overview => {
+                add(&mut lines, self.troubles(MAX_UNHEALTHY_NODES));
                 let map = self.map(left(&lines) / 2);
                 add(&mut lines, map);
                 let jobs = self.jobs(left(&lines));
                 add(&mut lines, jobs);
             }
-            Shown::Map => {
+            Pane::Map => {
                 add(&mut lines, self.map(usize::MAX));
                 add(&mut lines, self.troubles(usize::MAX));
             }
-            Shown::Jobs => add(&mut lines, self.jobs(usize::MAX)),
+            Pane::Jobs => add(&mut lines, self.jobs(usize::MAX)),
         }
         lines
     }
@@ -139,12 +139,12 @@ impl<'a> Frame<'a> {
         let Some(most) = named.iter().map(|(_, marks)| marks.len()).max().filter(|most| *most > 0) else {
             return Vec::new();
         };
-        let names = named.iter().map(|(name, _)| cut(name, NAME).chars().count()).max().unwrap_or_default();
+        let names = named.iter().map(|(name, _)| cut(name, MAX_NAME_CHARS).chars().count()).max().unwrap_or_default();
         let names = if names == 0 { 0 } else { names + 1 };
         let width = most.min(self.columns.saturating_sub(names)).max(1);
         let entries = named.iter().flat_map(|(name, marks)| {
             marks.chunks(width).enumerate().map(move |(nth, marks)| {
-                let name = format!("{:names$}", cut(if nth == 0 { name } else { "" }, NAME));
+                let name = format!("{:names$}", cut(if nth == 0 { name } else { "" }, MAX_NAME_CHARS));
                 format!("{}{}{}", self.styled(DIM, &name), self.cells(marks), " ".repeat(width - marks.len()))
             })
         });
@@ -165,9 +165,9 @@ impl<'a> Frame<'a> {
         let row = |job: &v1::Job| {
             let nodes: Vec<&str> = job.parts.iter().map(|part| &*part.node).collect();
             vec![
-                cut(&label(job), NAME),
-                cut(job.spec.as_ref().map_or("", |spec| &spec.name), NAME),
-                cut(&job.user, NAME),
+                cut(&label(job), MAX_NAME_CHARS),
+                cut(job.spec.as_ref().map_or("", |spec| &spec.name), MAX_NAME_CHARS),
+                cut(&job.user, MAX_NAME_CHARS),
                 job.state.clone(),
                 proto::json::gpus(job).map_or("?".to_owned(), |gpus| gpus.to_string()),
                 match job.latest_start_unix_ms {
@@ -229,16 +229,16 @@ mod tests {
         for (machines, cell) in [(3, "a GPU"), (200, "a machine"), (10_000, "a rack")] {
             let overview = overview(machines);
             let frame = Frame::new(&overview, 100, false);
-            let lines = frame.lines(Shown::Overview, 30);
+            let lines = frame.lines(Pane::Overview, 30);
             let text = lines.join("\n");
             assert!(lines.len() <= 30 && text.contains(&format!("A cell is {cell}")), "{text}");
             assert!(text.ends_with("more jobs: ares queue"), "{text}");
-            for line in [Shown::Overview, Shown::Map, Shown::Jobs].into_iter().flat_map(|shown| frame.lines(shown, 30))
+            for line in [Pane::Overview, Pane::Map, Pane::Jobs].into_iter().flat_map(|shown| frame.lines(shown, 30))
             {
                 assert!(line.chars().count() <= 100 && !line.contains(char::is_control), "{line:?}");
             }
             // A terminal without any room.
-            assert!(!Frame::new(&overview, 1, false).lines(Shown::Overview, 0).is_empty());
+            assert!(!Frame::new(&overview, 1, false).lines(Pane::Overview, 0).is_empty());
         }
     }
 }

@@ -18,9 +18,9 @@ use crate::output::{self, Format};
 use crate::progress::{Screen, size};
 use crate::signals::Signals;
 use crate::{Global, terminal};
-use frame::{Frame, Shown};
+use frame::{Frame, Pane};
 
-const PACE: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Of a frame that is printed.
 const PRINTED: (usize, usize) = (120, 80);
 const KEYS: &str = "o overview  m map  j jobs  arrows scroll  q quit";
@@ -53,7 +53,7 @@ pub fn run(args: Args, global: Global) -> Outcome {
                 let frame = Frame::new(&overview, if is_terminal { size().0 } else { PRINTED.0 }, is_terminal);
                 let frame = Frame { cuts: is_terminal, ..frame };
                 frame
-                    .lines(Shown::Overview, PRINTED.1)
+                    .lines(Pane::Overview, PRINTED.1)
                     .iter()
                     .for_each(|line| output::raw(format!("{line}\n").as_bytes()));
             }
@@ -83,13 +83,13 @@ fn document(overview: &v1::Overview) -> serde_json::Value {
 }
 
 /// The newest overview, and why there is no newer one.
-type Known = (v1::Overview, Option<String>);
+type LatestOverview = (v1::Overview, Option<String>);
 
-async fn ask_on(mut client: Client, known: watch::Sender<Known>) {
+async fn ask_on(mut client: Client, known: watch::Sender<LatestOverview>) {
     // What these print would stand in the middle of the frame.
     (client.on_silence, client.on_stranger) = (None, None);
     loop {
-        tokio::time::sleep(PACE).await;
+        tokio::time::sleep(REFRESH_INTERVAL).await;
         let stamp = known.borrow().0.stamp.clone();
         let answer = client.get_overview(v1::GetOverviewRequest { known: stamp }).await;
         known.send_modify(|known| match answer {
@@ -119,7 +119,7 @@ async fn live(client: Client, overview: v1::Overview, screen: &Screen) -> Outcom
     let (mut signals, mut resized) = (Signals::with_terminal()?, signal(SignalKind::window_change())?);
     let (tell, mut known) = watch::channel((overview, None));
     tokio::spawn(ask_on(client, tell));
-    let (mut keys, mut shown, mut top) = (keys()?, Shown::Overview, 0_usize);
+    let (mut keys, mut shown, mut top) = (keys()?, Pane::Overview, 0_usize);
     let code = 'frames: loop {
         let (columns, rows) = size();
         let room = rows.saturating_sub(1);
@@ -144,9 +144,9 @@ async fn live(client: Client, overview: v1::Overview, screen: &Screen) -> Outcom
             match key {
                 b'q' => break 'frames 0,
                 0x03 => break 'frames INTERRUPTED,
-                b'o' => (shown, top) = (Shown::Overview, 0),
-                b'm' => (shown, top) = (Shown::Map, 0),
-                b'j' => (shown, top) = (Shown::Jobs, 0),
+                b'o' => (shown, top) = (Pane::Overview, 0),
+                b'm' => (shown, top) = (Pane::Map, 0),
+                b'j' => (shown, top) = (Pane::Jobs, 0),
                 b'A' => top = top.saturating_sub(1),
                 b'B' => top += 1,
                 b'5' => top = top.saturating_sub(room),

@@ -1,7 +1,7 @@
 //! Replaces the directory of an attempt that left no output and no files with one file, `attempts/TOKEN.packed`.
 //!
-//! The file is the attempt's record with its exit records. [`Attempts::kept`] and [`Ended::read`] fall back on it. It is
-//! durable before the directory goes, so a crash leaves one of them, or both.
+//! The file is the attempt's record with its exit records. [`Attempts::read_record`] and [`ExitRecord::read`] fall back
+//! on it. It is durable before the directory goes, so a crash leaves one of them, or both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-use super::{Attempts, Kept, PART, PASS, SCRIPT};
+use super::{Attempts, AttemptRecord, PART, PASS, SCRIPT};
 use crate::agent::tree;
-use crate::shim::record::{self, Ended, PackedExits, is_gone, replace};
+use crate::shim::record::{self, ExitRecord, PackedExits, is_gone, write_atomically};
 
 /// Entries of an attempt's directory that the packed file replaces, or that only a running attempt needs.
 const DISPOSABLE: [&str; 5] = [PART, PASS, SCRIPT, record::INIT, record::PLACE];
@@ -20,7 +20,7 @@ const DISPOSABLE: [&str; 5] = [PART, PASS, SCRIPT, record::INIT, record::PLACE];
 #[derive(Serialize)]
 struct Packed {
     #[serde(flatten)]
-    kept: Kept,
+    kept: AttemptRecord,
     #[serde(flatten)]
     exits: PackedExits,
 }
@@ -39,18 +39,18 @@ impl Attempts {
         if !self.dir(token).try_exists()? || self.may_run(token) || !self.left_nothing(token)? {
             return Ok(());
         }
-        let kept = self.kept(token)?;
+        let kept = self.read_record(token)?;
         let mut exits = BTreeMap::new();
         for rank in kept.live.first_rank..kept.live.first_rank + kept.live.ranks {
-            let Some(ended) = Ended::read(&self.rank_dir(token, rank))? else { return Ok(()) };
+            let Some(ended) = ExitRecord::read(&self.rank_dir(token, rank))? else { return Ok(()) };
             exits.insert(rank.to_string(), ended);
         }
         // Makes room for the packed file on a full disk, and fails if the user has put a file there since the check.
         fs::remove_dir(self.work(token)).or_else(|error| if is_gone(&error) { Ok(()) } else { Err(error) })?;
         let packed = Packed { kept, exits: PackedExits { exits } };
         let path = self.packed(token);
-        replace(&path, &serde_json::to_vec(&packed)?, true)
-            .inspect_err(|_| drop(fs::remove_file(record::fresh(&path))))?;
+        write_atomically(&path, &serde_json::to_vec(&packed)?, true)
+            .inspect_err(|_| drop(fs::remove_file(record::temp_path(&path))))?;
         tree::remove(&self.dir(token))
     }
 
@@ -100,27 +100,27 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let attempts = Attempts::open(dir.path()).unwrap();
         let lease = DesiredLease { job_id: 17, first_rank: 3, ranks: 1, ..Default::default() };
-        let ended = Ended { outcome: Outcome::NeverStarted, wall_ms: 5, left: vec!["sleep".into()] };
+        let ended = ExitRecord { outcome: Outcome::NeverStarted, wall_ms: 5, left: vec!["sleep".into()] };
         for (token, file) in (1..).zip(["script/job.sh", "3/log", "work/model", "checkpoint/newest", "unknown"]) {
-            attempts.make(token, &Kept::of(&lease, 0, true, "boot", Containment::Weak), None).unwrap();
+            attempts.make(token, &AttemptRecord::new(&lease, 0, true, "boot", Containment::Weak), None).unwrap();
             let (rank_dir, path) = (attempts.rank_dir(token, 3), attempts.dir(token).join(file));
             fs::create_dir(&rank_dir).unwrap();
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(&path, "x").unwrap();
-            let kept = attempts.kept(token).unwrap();
+            let kept = attempts.read_record(token).unwrap();
             attempts.pack(token).unwrap();
             assert!(!attempts.is_packed(token), "it has no exit record");
             ended.write(&rank_dir).unwrap();
             attempts.pack(token).unwrap();
             assert_eq!((attempts.is_packed(token), path.exists()), (token == 1, token != 1), "{file}");
-            assert_eq!(attempts.kept(token).unwrap(), kept);
-            assert_eq!(Ended::read(&rank_dir).unwrap().as_ref(), Some(&ended));
+            assert_eq!(attempts.read_record(token).unwrap(), kept);
+            assert_eq!(ExitRecord::read(&rank_dir).unwrap().as_ref(), Some(&ended));
         }
         // A crash left a part of the directory.
         fs::create_dir_all(attempts.rank_dir(1, 3)).unwrap();
         assert_eq!(attempts.tokens().unwrap(), [1, 2, 3, 4, 5]);
         attempts.pack(1).unwrap();
-        assert_eq!((attempts.usage(1).inodes, attempts.old(1).unwrap().ended_ms), (1, 5));
+        assert_eq!((attempts.usage(1).inodes, attempts.retention_info(1).unwrap().ended_ms), (1, 5));
         attempts.remove(1).unwrap();
         assert_eq!(attempts.tokens().unwrap(), [2, 3, 4, 5]);
     }

@@ -15,19 +15,19 @@ use std::time::{Duration, Instant};
 use rustix::process::geteuid;
 
 use crate::shim::contain::descendants;
-use crate::shim::inside::share;
+use crate::shim::inside::lock_shared;
 use crate::shim::record::{PROC, Pid, uid_of};
 
 /// Where a container has the program. It is also the program's name among processes, before the container's.
-pub const PLACE: &str = "/.ares-holder";
+pub const PROGRAM_PATH: &str = "/.ares-holder";
 /// Where a container has the file of the lock. It is the program's argument after the container's name.
-pub const LOCK: &str = "/.ares-lock";
+pub const LOCK_PATH: &str = "/.ares-lock";
 /// Variables that the programs for containers add to those of an image, and how more of them begin.
-const ADDED: [&str; 7] = ["HOME", "HOSTNAME", "TERM", "container", "PWD", "PS1", "PROMPT_COMMAND"];
-const BEGINNINGS: [&str; 2] = ["APPTAINER_", "SINGULARITY_"];
+const RUNTIME_VARIABLES: [&str; 7] = ["HOME", "HOSTNAME", "TERM", "container", "PWD", "PS1", "PROMPT_COMMAND"];
+const RUNTIME_VARIABLE_PREFIXES: [&str; 2] = ["APPTAINER_", "SINGULARITY_"];
 
-const BEGINS: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(5);
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Writes the program to `path`, unless it is there: it can't be changed while it runs.
 pub fn write(path: &Path) -> io::Result<()> {
@@ -42,9 +42,9 @@ pub fn write(path: &Path) -> io::Result<()> {
 }
 
 /// Makes the file of a holder's lock, and holds that.
-pub fn keep(path: &Path) -> io::Result<File> {
+pub fn create_lock(path: &Path) -> io::Result<File> {
     File::create(path)?.set_permissions(Permissions::from_mode(0o644))?;
-    share(path)
+    lock_shared(path)
 }
 
 /// An executable whose only segment is the file itself.
@@ -100,17 +100,17 @@ fn code() -> (u16, Vec<u8>) {
 }
 
 /// The holder of the named container: the process that the engine started, or a descendant if that is a supervisor.
-pub fn under(started: i32, name: &str) -> Option<Pid> {
+pub fn find_under(started: i32, name: &str) -> Option<Pid> {
     let named = |number| identify(number).filter(|(_, held)| held == name).map(|(holder, _)| holder);
     named(started).or_else(|| descendants(started).into_iter().find_map(named))
 }
 
 /// The same, a moment later if need be: an engine may report its process before that executes the holder.
-pub fn begun(started: i32, name: &str) -> Option<Pid> {
+pub fn wait_for_start(started: i32, name: &str) -> Option<Pid> {
     let began = Instant::now();
     loop {
-        match under(started, name) {
-            None if began.elapsed() < BEGINS => std::thread::sleep(LOOK),
+        match find_under(started, name) {
+            None if began.elapsed() < START_TIMEOUT => std::thread::sleep(POLL_INTERVAL),
             found => return found,
         }
     }
@@ -124,11 +124,11 @@ pub fn all() -> impl Iterator<Item = (Pid, String)> {
 
 /// The process and the name of its container, if it runs the holder program with this agent's uid.
 fn identify(number: i32) -> Option<(Pid, String)> {
-    let (pid, process) = (Pid::of(number).ok()?, Path::new(PROC).join(number.to_string()));
+    let (pid, process) = (Pid::from_number(number).ok()?, Path::new(PROC).join(number.to_string()));
     uid_of(&process).filter(|uid| *uid == geteuid().as_raw())?;
     let line = fs::read(process.join("cmdline")).ok()?;
     let mut words = line.split(|byte| *byte == 0);
-    words.next().filter(|first| *first == PLACE.as_bytes())?;
+    words.next().filter(|first| *first == PROGRAM_PATH.as_bytes())?;
     let name = String::from_utf8_lossy(words.next()?).into_owned();
     let (expected, mut executable) = (program(), Vec::new());
     File::open(process.join("exe")).ok()?.take(expected.len() as u64 + 1).read_to_end(&mut executable).ok()?;
@@ -143,7 +143,7 @@ pub fn variables(holder: Pid) -> io::Result<BTreeMap<String, String>> {
 
 fn of_image(environ: &[u8]) -> BTreeMap<String, String> {
     let is_images =
-        |name: &str| !ADDED.contains(&name) && !BEGINNINGS.iter().any(|beginning| name.starts_with(beginning));
+        |name: &str| !RUNTIME_VARIABLES.contains(&name) && !RUNTIME_VARIABLE_PREFIXES.iter().any(|beginning| name.starts_with(beginning));
     let pairs = environ.split(|byte| *byte == 0).filter_map(|entry| std::str::from_utf8(entry).ok()?.split_once('='));
     pairs.filter(|(name, _)| is_images(name)).map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
@@ -159,7 +159,7 @@ mod tests {
     fn start(program: &Path, name: &str, lock: &Path) -> Child {
         write(program).unwrap();
         loop {
-            match Command::new(program).arg0(PLACE).arg(name).arg(lock).env("HOME", "/h").env("LR", "0.1").spawn() {
+            match Command::new(program).arg0(PROGRAM_PATH).arg(name).arg(lock).env("HOME", "/h").env("LR", "0.1").spawn() {
                 // A process that another test starts has the file open for a moment.
                 Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => {}
                 started => return started.unwrap(),
@@ -172,30 +172,30 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, name) = (dir.path().join("holder"), format!("ares-test-{}", std::process::id()));
         let lock = dir.path().join("lock");
-        let _kept = keep(&lock).unwrap();
+        let _kept = create_lock(&lock).unwrap();
         let mut child = start(&path, &name, &lock);
-        let holder = begun(child.id() as i32, &name).unwrap();
-        assert_eq!(under(std::process::id() as i32, &name), Some(holder));
+        let holder = wait_for_start(child.id() as i32, &name).unwrap();
+        assert_eq!(find_under(std::process::id() as i32, &name), Some(holder));
         assert_eq!(holder.number as u32, child.id());
         let variables = variables(holder).unwrap();
         assert_eq!((variables["LR"].as_str(), variables.get("HOME")), ("0.1", None));
         assert!(all().any(|(_, held)| held == name) && child.try_wait().unwrap().is_none());
         assert!(!holder.kill(), "it was alive");
         child.wait().unwrap();
-        assert!(under(holder.number, &name).is_none());
+        assert!(find_under(holder.number, &name).is_none());
     }
 
     #[test]
     fn the_program_ends_when_the_last_one_lets_go_of_its_lock() {
         let dir = tempfile::tempdir().unwrap();
         let lock = dir.path().join("lock");
-        let (agent, shim) = (keep(&lock).unwrap(), share(&lock).unwrap());
+        let (agent, shim) = (create_lock(&lock).unwrap(), lock_shared(&lock).unwrap());
         let mut child = start(&dir.path().join("holder"), "ares-test-lock", &lock);
         drop(agent);
         let waits = format!("/proc/{}/fd/3", child.id());
         while !Path::new(&waits).exists() {
             assert!(child.try_wait().unwrap().is_none(), "the shim has the lock");
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         drop((dir, shim));
         assert_eq!(child.wait().unwrap().code(), Some(0));
@@ -215,12 +215,12 @@ mod tests {
         let is_holder = |command: &mut Command| {
             let mut child = None;
             wait_until("it starts", || {
-                child = command.arg0(PLACE).spawn().ok();
+                child = command.arg0(PROGRAM_PATH).spawn().ok();
                 child.is_some()
             });
             let mut child = child.unwrap();
             let line = format!("/proc/{}/cmdline", child.id());
-            wait_until("it has its command line", || fs::read(&line).unwrap().starts_with(PLACE.as_bytes()));
+            wait_until("it has its command line", || fs::read(&line).unwrap().starts_with(PROGRAM_PATH.as_bytes()));
             let found = identify(child.id() as i32);
             child.kill().unwrap();
             child.wait().unwrap();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use crate::shim::record::replace;
+use crate::shim::record::write_atomically;
 
 const FILE: &str = "images";
 
@@ -19,20 +19,20 @@ struct Image {
     bytes: u64,
 }
 
-pub struct Images {
+pub struct ImageCache {
     file: PathBuf,
     known: BTreeMap<String, Image>,
 }
 
 /// How long an image stays after its last use, and how much room all may take.
 #[derive(Clone, Copy, Debug)]
-pub struct Bounds {
+pub struct CacheLimits {
     pub keep: Duration,
     /// `None` = as much as the disk has.
     pub bytes: Option<u64>,
 }
 
-impl Images {
+impl ImageCache {
     /// `dir`: where their list is kept. Images of a list that can't be read stay for good.
     pub fn open(dir: &Path) -> Self {
         let file = dir.join(FILE);
@@ -59,7 +59,7 @@ impl Images {
     }
 
     /// The images to remove, the one that was used longest ago first. `to_free`: bytes that the disk lacks.
-    pub fn excess(&self, bounds: Bounds, to_free: u64, in_use: &BTreeSet<String>, now_ms: u64) -> Vec<String> {
+    pub fn to_evict(&self, bounds: CacheLimits, to_free: u64, in_use: &BTreeSet<String>, now_ms: u64) -> Vec<String> {
         let total: u64 = self.known.values().map(|image| image.bytes).sum();
         let mut too_much = total.saturating_sub(bounds.bytes.unwrap_or(u64::MAX)).max(to_free);
         let keep_ms = u64::try_from(bounds.keep.as_millis()).unwrap_or(u64::MAX);
@@ -76,7 +76,7 @@ impl Images {
 
     fn save(&self) {
         let text = serde_json::to_vec(&self.known).unwrap_or_default();
-        if let Err(error) = replace(&self.file, &text, false) {
+        if let Err(error) = write_atomically(&self.file, &text, false) {
             tracing::warn!(%error, "the list of images can't be written: some may stay for good");
         }
     }
@@ -89,17 +89,17 @@ mod tests {
     #[test]
     fn old_images_go_and_more_where_there_is_no_room() {
         let dir = tempfile::tempdir().unwrap();
-        let mut images = Images::open(dir.path());
+        let mut images = ImageCache::open(dir.path());
         for (name, used_ms) in [("a", 1_000), ("b", 2_000), ("c", 3_000), ("d", 4_000)] {
             images.fetched(name, 10, used_ms);
         }
         images.used("b", 5_000);
         images.used("of a user", 5_000);
-        let images = Images::open(dir.path());
+        let images = ImageCache::open(dir.path());
         let in_use = BTreeSet::from(["a".to_owned()]);
         let excess = |keep_ms, bytes, to_free| {
-            let bounds = Bounds { keep: Duration::from_millis(keep_ms), bytes };
-            images.excess(bounds, to_free, &in_use, 6_000).join(" ")
+            let bounds = CacheLimits { keep: Duration::from_millis(keep_ms), bytes };
+            images.to_evict(bounds, to_free, &in_use, 6_000).join(" ")
         };
         assert_eq!(excess(9_000, None, 0), "");
         assert_eq!(excess(2_500, None, 0), "c");

@@ -20,19 +20,19 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::attempts::Attempts;
 use super::core::Event;
-use super::events::{Container, Root};
+use super::events::{Container, ContainerRoot};
 use super::rights::probe;
 use crate::clock::wall_ms;
-use crate::shim::inside::is_of_images;
+use crate::shim::inside::is_image_dir;
 use crate::shim::rank::Failure;
 use crate::shim::record::Pid;
-use crate::shim::space::Space;
-use images::{Bounds, Images};
-pub use program::{Kind, Site};
-use program::{Program, Shown, ways};
+use crate::shim::space::DiskSpace;
+use images::{CacheLimits, ImageCache};
+pub use program::{RuntimeKind, RuntimeContext};
+use program::{ContainerRuntime, BindMount, candidates};
 
 /// How long an image stays after its last use.
-pub const KEEP_IMAGES: Duration = Duration::from_secs(30 * 24 * 3_600);
+pub const DEFAULT_IMAGE_TTL: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The label that tells the cluster of the program, by its word.
 pub const LABEL: &str = "containers";
 /// In the agent's directory.
@@ -40,40 +40,40 @@ const DIR: &str = "containers";
 /// Follows an attempt's token in the name of its lock's file.
 const LOCK: &str = ".lock";
 /// Time between two looks for a program.
-const LOOK: Duration = Duration::from_secs(60);
+const DETECT_INTERVAL: Duration = Duration::from_secs(60);
 /// Time until a program that did not work is tried again.
-const AGAIN: Duration = Duration::from_secs(600);
+const RUNTIME_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Time between two looks for what is left of earlier attempts.
-const TIDY: Duration = Duration::from_secs(3_600);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long an attempt waits for another one with the same image before it counts as fetching it.
-const SHORT: Duration = Duration::from_secs(1);
-const TURN: Duration = Duration::from_millis(20);
+const PULL_REPORT_DELAY: Duration = Duration::from_secs(1);
+const PULL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Waits before an image is fetched again that a fault of the network kept away, in seconds.
-const FETCH_AGAIN: [u64; 6] = [1, 5, 15, 30, 60, 120];
+const PULL_RETRY_DELAYS_SECS: [u64; 6] = [1, 5, 15, 30, 60, 120];
 
 /// The programs that an agent may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Programs {
+pub enum RuntimeChoice {
     None,
     Any,
-    Only(Kind),
+    Only(RuntimeKind),
 }
 
-impl Programs {
+impl RuntimeChoice {
     /// Apptainer runs an image's environment scripts with the caller's uid, so root uses it only on request.
-    fn allow(self, kind: Kind, is_root: bool) -> bool {
+    fn allow(self, kind: RuntimeKind, is_root: bool) -> bool {
         match self {
-            Programs::None => false,
-            Programs::Any => !is_root || kind != Kind::Apptainer,
-            Programs::Only(only) => only == kind,
+            RuntimeChoice::None => false,
+            RuntimeChoice::Any => !is_root || kind != RuntimeKind::Apptainer,
+            RuntimeChoice::Only(only) => only == kind,
         }
     }
 }
 
 /// What the agent has for its containers.
 pub struct Setup {
-    pub programs: Programs,
-    pub site: Site,
+    pub programs: RuntimeChoice,
+    pub site: RuntimeContext,
     pub keep_images: Duration,
     /// Bytes; `None` = as much as the disk has.
     pub image_space: Option<u64>,
@@ -93,17 +93,17 @@ struct Shared {
     doubted: Notify,
     /// Held for moments alone, since the agent's loop takes it.
     state: Mutex<State>,
-    images: Mutex<Images>,
+    images: Mutex<ImageCache>,
     /// Held while a program is tried.
     trial: Mutex<()>,
 }
 
 #[derive(Default)]
 struct State {
-    program: Option<Arc<dyn Program>>,
+    program: Option<Arc<dyn ContainerRuntime>>,
     is_doubted: bool,
     /// When programs were tried last, and which.
-    tried: Option<(Instant, Vec<Kind>)>,
+    tried: Option<(Instant, Vec<RuntimeKind>)>,
     tidied: Option<Instant>,
     /// Attempts that have a container or wait for one, with its image; empty = an earlier agent made it.
     held: BTreeMap<u64, String>,
@@ -131,7 +131,7 @@ fn locks_in(dir: &Path) -> impl Iterator<Item = u64> {
 
 impl Containers {
     pub fn new(setup: Setup, events: UnboundedSender<Event>) -> Self {
-        let images = Mutex::new(Images::open(&setup.site.dir));
+        let images = Mutex::new(ImageCache::open(&setup.site.dir));
         let (doubted, state, trial) = (Notify::new(), Mutex::default(), Mutex::new(()));
         Self(Arc::new(Shared { setup, events, doubted, state, images, trial }))
     }
@@ -150,7 +150,7 @@ impl Containers {
             }
         });
         if let Err(error) = started {
-            self.tell(token, Container::Failed(Failure::of_node(format!("a thread for its container: {error}"))));
+            self.tell(token, Container::Failed(Failure::node_fault(format!("a thread for its container: {error}"))));
         }
     }
 
@@ -168,7 +168,7 @@ impl Containers {
 
     /// Finds a program that works and has the agent tell of it, ends what earlier agents left, and removes old images.
     pub async fn watch(self) {
-        if self.0.setup.programs == Programs::None {
+        if self.0.setup.programs == RuntimeChoice::None {
             return;
         }
         loop {
@@ -176,13 +176,13 @@ impl Containers {
             let _ = tokio::task::spawn_blocking(move || containers.look()).await;
             tokio::select! {
                 () = self.0.doubted.notified() => self.state().is_doubted = true,
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(DETECT_INTERVAL) => {}
             }
         }
     }
 
     /// Call this after a start that failed through the machine's fault.
-    pub fn doubt(&self, token: u64) {
+    pub fn request_recheck(&self, token: u64) {
         if self.wants(token) {
             self.0.doubted.notify_one();
         }
@@ -193,7 +193,7 @@ impl Containers {
         let (known, is_doubted) = (state.program.clone(), std::mem::take(&mut state.is_doubted));
         drop(state);
         let before = known.as_ref().map(|program| program.kind());
-        let works = |program: &Arc<dyn Program>| !is_doubted || self.try_out(&**program).is_ok();
+        let works = |program: &Arc<dyn ContainerRuntime>| !is_doubted || self.try_out(&**program).is_ok();
         let program = known.filter(works).or_else(|| self.find());
         if let Some(program) = &program {
             self.tidy(&**program);
@@ -202,24 +202,24 @@ impl Containers {
         self.state().program = program;
         if kind != before {
             match kind {
-                Some(kind) => tracing::info!(program = kind.word(), "this machine runs containers"),
+                Some(kind) => tracing::info!(program = kind.as_str(), "this machine runs containers"),
                 None => tracing::warn!("this machine runs no containers any more"),
             }
             let _ = self.0.events.send(Event::Equipped(kind));
         }
     }
 
-    fn find(&self) -> Option<Arc<dyn Program>> {
+    fn find(&self) -> Option<Arc<dyn ContainerRuntime>> {
         let Setup { programs, site, .. } = &self.0.setup;
-        let may_be = |kind: &Kind| programs.allow(*kind, site.is_root);
-        let here: Vec<Kind> = Kind::ALL.into_iter().filter(may_be).filter(|kind| kind.is_here()).collect();
+        let may_be = |kind: &RuntimeKind| programs.allow(*kind, site.is_root);
+        let here: Vec<RuntimeKind> = RuntimeKind::ALL.into_iter().filter(may_be).filter(|kind| kind.is_installed()).collect();
         let tried = self.state().tried.replace((Instant::now(), here.clone()));
         let is_news = tried.as_ref().is_none_or(|(_, kinds)| *kinds != here);
-        if let Some((at, _)) = tried.filter(|(at, _)| !is_news && at.elapsed() < AGAIN) {
+        if let Some((at, _)) = tried.filter(|(at, _)| !is_news && at.elapsed() < RUNTIME_RETRY_DELAY) {
             self.state().tried = Some((at, here));
             return None;
         }
-        if is_news && site.is_root && Kind::Apptainer.is_here() && here.iter().all(|kind| *kind == Kind::Apptainer) {
+        if is_news && site.is_root && RuntimeKind::Apptainer.is_installed() && here.iter().all(|kind| *kind == RuntimeKind::Apptainer) {
             tracing::warn!(
                 "apptainer runs the scripts of a job's image as root, and is used only with --containers apptainer: \
                  install podman unless all users are trusted with root"
@@ -231,21 +231,21 @@ impl Containers {
         }
         for kind in here {
             let mut why = String::new();
-            for program in ways(kind, site) {
+            for program in candidates(kind, site) {
                 match self.try_out(&*program) {
                     Ok(()) => return Some(program.into()),
                     Err(said) => why = said,
                 }
             }
             if is_news {
-                tracing::warn!(program = kind.word(), why, "it is here, and runs no containers for jobs");
+                tracing::warn!(program = kind.as_str(), why, "it is here, and runs no containers for jobs");
             }
         }
         None
     }
 
     /// Makes a container, enters it as a rank would, and ends it.
-    fn try_out(&self, program: &dyn Program) -> Result<(), String> {
+    fn try_out(&self, program: &dyn ContainerRuntime) -> Result<(), String> {
         let Setup { shim, containment, .. } = &self.0.setup;
         let _trial = self.0.trial.lock().unwrap_or_else(PoisonError::into_inner);
         self.release(program, 0)?;
@@ -258,15 +258,15 @@ impl Containers {
     }
 
     /// Makes a container, which lasts as long as this agent or a rank in it.
-    fn hold(&self, program: &dyn Program, token: u64, image: &str, shown: &[Shown]) -> Result<Pid, String> {
+    fn hold(&self, program: &dyn ContainerRuntime, token: u64, image: &str, shown: &[BindMount]) -> Result<Pid, String> {
         let path = lock_in(&self.0.setup.site.dir, token);
-        let lock = holder::keep(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        let lock = holder::create_lock(&path).map_err(|error| format!("{}: {error}", path.display()))?;
         self.state().locks.insert(token, lock);
         program.hold(&self.name(token), image, &path, shown)
     }
 
     /// Ends a container. Its holder ends even if the program fails.
-    fn release(&self, program: &dyn Program, token: u64) -> Result<(), String> {
+    fn release(&self, program: &dyn ContainerRuntime, token: u64) -> Result<(), String> {
         let ended = program.end(&self.name(token));
         self.let_go(token);
         ended
@@ -277,13 +277,13 @@ impl Containers {
         self.state().locks.remove(&token);
     }
 
-    fn made(&self, token: u64, image: &str, body: &v1::JobBody) -> Result<Root, Failure> {
+    fn made(&self, token: u64, image: &str, body: &v1::JobBody) -> Result<ContainerRoot, Failure> {
         // A replica of an earlier release may have accepted it.
         if let Some(why) = proto::image::fault(&body.image) {
             return Err(Failure { node_fault: false, in_vain: true, why: format!("image: {why}") });
         }
         let program = self.state().program.clone();
-        let program = program.ok_or_else(|| Failure::of_node("this machine runs no containers".into()))?;
+        let program = program.ok_or_else(|| Failure::node_fault("this machine runs no containers".into()))?;
         self.fetch(&*program, token, image)?;
         let held = self.hold(&*program, token, image, &self.shown(body)).and_then(root);
         held.map_err(|said| {
@@ -292,13 +292,13 @@ impl Containers {
             if is_machines {
                 self.0.doubted.notify_one();
             }
-            let why = format!("{} makes no container of image {image}: {said}", program.kind().word());
+            let why = format!("{} makes no container of image {image}: {said}", program.kind().as_str());
             Failure { node_fault: is_machines, in_vain: false, why }
         })
     }
 
     /// Returns once the image is here.
-    fn fetch(&self, program: &dyn Program, token: u64, image: &str) -> Result<(), Failure> {
+    fn fetch(&self, program: &dyn ContainerRuntime, token: u64, image: &str) -> Result<(), Failure> {
         let turn = self.state().turns.entry(image.to_owned()).or_default().clone();
         let _turn = self.await_turn(&turn, token)?;
         if program.bytes(image).is_some() {
@@ -313,7 +313,7 @@ impl Containers {
         let Some(bytes) = program.bytes(image) else {
             self.images().removed(image);
             // The engine may take a name that is not in its store for something else.
-            return fetched.and_then(|()| Err(trouble::judge(image, "it is not in the store after its pull")));
+            return fetched.and_then(|()| Err(trouble::classify(image, "it is not in the store after its pull")));
         };
         self.images().fetched(image, bytes, wall_ms());
         fetched
@@ -329,21 +329,21 @@ impl Containers {
                 Err(TryLockError::WouldBlock) => {}
             }
             if !self.wants(token) {
-                return Err(Failure::of_node("the attempt is over".into()));
+                return Err(Failure::node_fault("the attempt is over".into()));
             }
-            if began.elapsed() > SHORT && !std::mem::replace(&mut is_told, true) {
+            if began.elapsed() > PULL_REPORT_DELAY && !std::mem::replace(&mut is_told, true) {
                 self.tell(token, Container::Fetching);
             }
-            std::thread::sleep(TURN);
+            std::thread::sleep(PULL_POLL_INTERVAL);
         }
     }
 
-    fn fetch_patiently(&self, program: &dyn Program, image: &str) -> Result<(), Failure> {
+    fn fetch_patiently(&self, program: &dyn ContainerRuntime, image: &str) -> Result<(), Failure> {
         let is_wanted = || self.state().held.values().any(|held| held == image);
-        let mut waits = FETCH_AGAIN.into_iter();
+        let mut waits = PULL_RETRY_DELAYS_SECS.into_iter();
         loop {
             let Err(said) = program.fetch(image, &is_wanted) else { return Ok(()) };
-            let failure = trouble::judge(image, &said);
+            let failure = trouble::classify(image, &said);
             let is_over = failure.node_fault || failure.in_vain || !is_wanted();
             let Some(wait_s) = waits.next().filter(|_| !is_over) else { return Err(failure) };
             tracing::warn!(image, wait_s, "{}; it is fetched again", failure.why);
@@ -352,16 +352,16 @@ impl Containers {
     }
 
     /// Ends the containers of attempts that are over, which an earlier agent or a failed call left, and removes old images.
-    fn tidy(&self, program: &dyn Program) {
+    fn tidy(&self, program: &dyn ContainerRuntime) {
         let mut state = self.state();
-        if state.tidied.is_some_and(|at| at.elapsed() < TIDY) {
+        if state.tidied.is_some_and(|at| at.elapsed() < CLEANUP_INTERVAL) {
             return;
         }
         state.tidied = Some(Instant::now());
         drop(state);
         let names = program.names().unwrap_or_else(|said| {
             tracing::warn!(
-                program = program.kind().word(),
+                program = program.kind().as_str(),
                 said,
                 "containers of earlier jobs can't be listed, and stay"
             );
@@ -384,13 +384,13 @@ impl Containers {
     }
 
     /// Removes images that no attempt here uses, as far as they are too old or take too much room.
-    fn make_room(&self, program: &dyn Program) {
-        let space = program.store().and_then(|store| Space::at(&store).ok());
+    fn make_room(&self, program: &dyn ContainerRuntime) {
+        let space = program.store().and_then(|store| DiskSpace::at(&store).ok());
         let to_free = space.and_then(|space| space.to_free()).unwrap_or(0);
         let Setup { keep_images, image_space, .. } = self.0.setup;
         let in_use = self.state().held.values().cloned().collect();
-        let bounds = Bounds { keep: keep_images, bytes: image_space };
-        let excess = self.images().excess(bounds, to_free, &in_use, wall_ms());
+        let bounds = CacheLimits { keep: keep_images, bytes: image_space };
+        let excess = self.images().to_evict(bounds, to_free, &in_use, wall_ms());
         for image in excess {
             match program.remove(&image) {
                 Err(said) if program.bytes(&image).is_some() => tracing::warn!(image, said, "an old image stays"),
@@ -410,16 +410,16 @@ impl Containers {
         }
     }
 
-    fn end_with(&self, program: &dyn Program, token: u64) {
+    fn end_with(&self, program: &dyn ContainerRuntime, token: u64) {
         if let Err(said) = self.release(program, token) {
             tracing::warn!(token, said, "the container of an attempt that is over stays for now");
         }
     }
 
     /// What a program must show itself if the container can't be changed from outside.
-    fn shown(&self, body: &v1::JobBody) -> Vec<Shown> {
+    fn shown(&self, body: &v1::JobBody) -> Vec<BindMount> {
         let attempts = self.0.setup.attempts.root();
-        let cwd = Some(Path::new(&body.cwd)).filter(|cwd| cwd.is_absolute() && !is_of_images(cwd));
+        let cwd = Some(Path::new(&body.cwd)).filter(|cwd| cwd.is_absolute() && !is_image_dir(cwd));
         let same = [Some(attempts), cwd].into_iter().flatten().map(|path| (path.to_owned(), path.to_owned()));
         let mounts = body.mounts.iter().map(|mount| (PathBuf::from(&mount.source), PathBuf::from(&mount.target)));
         same.chain(mounts).collect()
@@ -447,14 +447,14 @@ impl Containers {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn images(&self) -> MutexGuard<'_, Images> {
+    fn images(&self) -> MutexGuard<'_, ImageCache> {
         self.0.images.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn root(holder: Pid) -> Result<Root, String> {
+fn root(holder: Pid) -> Result<ContainerRoot, String> {
     let env = holder::variables(holder).map_err(|error| format!("the image's variables: {error}"))?;
-    Ok(Root { holder, env })
+    Ok(ContainerRoot { holder, env })
 }
 
 fn in_thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
@@ -467,9 +467,9 @@ mod tests {
 
     #[test]
     fn root_uses_apptainer_only_on_request() {
-        let allowed = |programs: Programs, is_root| Kind::ALL.map(|kind| programs.allow(kind, is_root));
-        assert_eq!(allowed(Programs::Any, true), [true, true, false]);
-        assert_eq!(allowed(Programs::Any, false), [true; 3]);
-        assert_eq!(allowed(Programs::Only(Kind::Apptainer), true), [false, false, true]);
+        let allowed = |programs: RuntimeChoice, is_root| RuntimeKind::ALL.map(|kind| programs.allow(kind, is_root));
+        assert_eq!(allowed(RuntimeChoice::Any, true), [true, true, false]);
+        assert_eq!(allowed(RuntimeChoice::Any, false), [true; 3]);
+        assert_eq!(allowed(RuntimeChoice::Only(RuntimeKind::Apptainer), true), [false, false, true]);
     }
 }

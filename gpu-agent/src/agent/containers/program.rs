@@ -10,42 +10,42 @@ use std::time::{Duration, Instant};
 
 use nix::unistd::{getegid, geteuid, setsid};
 
-use super::calls::{call, end, page, read, run};
+use super::calls::{clean_command, kill_group, anonymous_file, read, run};
 use super::holder;
 use crate::shim::record::Pid;
 
 /// How long a program may take to answer, to start a container (it may have to unpack the image first), and to fetch an image.
-const ANSWERS: Duration = Duration::from_secs(60);
-const STARTS: Duration = Duration::from_secs(1_800);
-const FETCHES: Duration = Duration::from_secs(4 * 3_600);
-const LOOK: Duration = Duration::from_millis(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(1_800);
+const PULL_TIMEOUT: Duration = Duration::from_secs(4 * 3_600);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// An image without files, for a first try.
-const EMPTY: &str = "localhost/ares-empty:latest";
+const PROBE_IMAGE: &str = "localhost/ares-empty:latest";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum RuntimeKind {
     Podman,
     Docker,
     Apptainer,
 }
 
-impl Kind {
+impl RuntimeKind {
     /// In the order in which they are tried.
-    pub const ALL: [Kind; 3] = [Kind::Podman, Kind::Docker, Kind::Apptainer];
+    pub const ALL: [RuntimeKind; 3] = [RuntimeKind::Podman, RuntimeKind::Docker, RuntimeKind::Apptainer];
 
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
-            Kind::Podman => "podman",
-            Kind::Docker => "docker",
-            Kind::Apptainer => "apptainer",
+            RuntimeKind::Podman => "podman",
+            RuntimeKind::Docker => "docker",
+            RuntimeKind::Apptainer => "apptainer",
         }
     }
 
     /// Whether this machine has the program.
-    pub fn is_here(self) -> bool {
+    pub fn is_installed(self) -> bool {
         let path = std::env::var_os("PATH").unwrap_or_default();
-        std::env::split_paths(&path).any(|dir| dir.join(self.word()).is_file())
-            && (self != Kind::Docker || has_daemon())
+        std::env::split_paths(&path).any(|dir| dir.join(self.as_str()).is_file())
+            && (self != RuntimeKind::Docker || has_daemon())
     }
 }
 
@@ -59,7 +59,7 @@ fn has_daemon() -> bool {
 
 /// What the containers of an agent have in common.
 #[derive(Clone, Debug)]
-pub struct Site {
+pub struct RuntimeContext {
     /// The agent's directory for them.
     pub dir: PathBuf,
     /// Unique among the agents of a machine.
@@ -69,7 +69,7 @@ pub struct Site {
     pub has_gpus: bool,
 }
 
-impl Site {
+impl RuntimeContext {
     fn holder(&self) -> PathBuf {
         self.dir.join("holder")
     }
@@ -82,11 +82,11 @@ impl Site {
 }
 
 /// A path of the machine, and where a container shows it.
-pub type Shown = (PathBuf, PathBuf);
+pub type BindMount = (PathBuf, PathBuf);
 
 /// A program for containers that is on this machine. Errors are in its words.
-pub trait Program: Send + Sync {
-    fn kind(&self) -> Kind;
+pub trait ContainerRuntime: Send + Sync {
+    fn kind(&self) -> RuntimeKind;
     /// Size of an image; `None` = it is not here.
     fn bytes(&self, image: &str) -> Option<u64>;
     /// `is_wanted`: fetching ends once it is not.
@@ -98,7 +98,7 @@ pub trait Program: Send + Sync {
     fn empty(&self) -> Result<String, String>;
     /// Starts and returns the holder of a new container. `lock`: the file whose lock keeps it; `shown`: what the program must show itself
     /// if the container can't be changed from outside.
-    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[Shown]) -> Result<Pid, String>;
+    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[BindMount]) -> Result<Pid, String>;
     /// Ends a container, if it is there.
     fn end(&self, name: &str) -> Result<(), String>;
     /// Names of this agent's containers.
@@ -106,19 +106,19 @@ pub trait Program: Send + Sync {
 }
 
 /// The ways in which a program of this kind may work on this machine.
-pub fn ways(kind: Kind, site: &Site) -> Vec<Box<dyn Program>> {
-    let engine = |options: &'static [&'static str]| -> Box<dyn Program> {
-        Box::new(Engine { is_docker: kind == Kind::Docker, options, site: site.clone() })
+pub fn candidates(kind: RuntimeKind, site: &RuntimeContext) -> Vec<Box<dyn ContainerRuntime>> {
+    let engine = |options: &'static [&'static str]| -> Box<dyn ContainerRuntime> {
+        Box::new(Engine { is_docker: kind == RuntimeKind::Docker, options, site: site.clone() })
     };
     match kind {
         // Without systemd it makes no groups there, and crun refuses a mix of both versions of control groups.
-        Kind::Podman => vec![
+        RuntimeKind::Podman => vec![
             engine(&[]),
             engine(&["--cgroup-manager=cgroupfs"]),
             engine(&["--runtime=runc", "--cgroup-manager=cgroupfs"]),
         ],
-        Kind::Docker => vec![engine(&[])],
-        Kind::Apptainer => vec![Box::new(Apptainer { site: site.clone() })],
+        RuntimeKind::Docker => vec![engine(&[])],
+        RuntimeKind::Apptainer => vec![Box::new(Apptainer { site: site.clone() })],
     }
 }
 
@@ -127,7 +127,7 @@ fn always() -> bool {
 }
 
 fn ask(command: &mut Command) -> Result<String, String> {
-    run(command, ANSWERS, always)
+    run(command, COMMAND_TIMEOUT, always)
 }
 
 /// Podman or docker.
@@ -135,12 +135,12 @@ struct Engine {
     is_docker: bool,
     /// Before each of its commands.
     options: &'static [&'static str],
-    site: Site,
+    site: RuntimeContext,
 }
 
 impl Engine {
     fn call(&self) -> Command {
-        let mut command = call(self.kind().word());
+        let mut command = clean_command(self.kind().as_str());
         command.args(self.options);
         command
     }
@@ -151,7 +151,7 @@ impl Engine {
 
     /// The options that only one of the two has, or needs.
     fn own_options(&self) -> Vec<&'static str> {
-        let Site { is_root, has_gpus, .. } = self.site;
+        let RuntimeContext { is_root, has_gpus, .. } = self.site;
         let mut options = match (self.is_docker, is_root) {
             (true, _) => vec!["--userns=host"],
             // The holder must not need more than what this process may have.
@@ -168,9 +168,9 @@ impl Engine {
     }
 }
 
-impl Program for Engine {
-    fn kind(&self) -> Kind {
-        if self.is_docker { Kind::Docker } else { Kind::Podman }
+impl ContainerRuntime for Engine {
+    fn kind(&self) -> RuntimeKind {
+        if self.is_docker { RuntimeKind::Docker } else { RuntimeKind::Podman }
     }
 
     fn bytes(&self, image: &str) -> Option<u64> {
@@ -180,7 +180,7 @@ impl Program for Engine {
     fn fetch(&self, image: &str, is_wanted: &dyn Fn() -> bool) -> Result<(), String> {
         // Podman would read the registry in `dir:5000/a` as a transport and a local path.
         let source = if self.is_docker { image.to_owned() } else { format!("docker://{image}") };
-        run(self.call().args(["pull", "--quiet", &source]), FETCHES, is_wanted).map(drop)
+        run(self.call().args(["pull", "--quiet", &source]), PULL_TIMEOUT, is_wanted).map(drop)
     }
 
     fn remove(&self, image: &str) -> Result<(), String> {
@@ -193,18 +193,18 @@ impl Program for Engine {
     }
 
     fn empty(&self) -> Result<String, String> {
-        if self.bytes(EMPTY).is_none() {
+        if self.bytes(PROBE_IMAGE).is_none() {
             let archive = self.site.dir.join("empty.tar");
             // An archive ends with blocks of zeros.
             fs::write(&archive, [0; 10_240]).map_err(|error| format!("{}: {error}", archive.display()))?;
-            ask(self.call().arg("import").arg(archive).arg(EMPTY))?;
+            ask(self.call().arg("import").arg(archive).arg(PROBE_IMAGE))?;
         }
-        Ok(EMPTY.to_owned())
+        Ok(PROBE_IMAGE.to_owned())
     }
 
-    fn hold(&self, name: &str, image: &str, lock: &Path, _: &[Shown]) -> Result<Pid, String> {
-        let holder = format!("{}:{}:ro", self.site.holder().display(), holder::PLACE);
-        let lock = format!("{}:{}:ro", lock.display(), holder::LOCK);
+    fn hold(&self, name: &str, image: &str, lock: &Path, _: &[BindMount]) -> Result<Pid, String> {
+        let holder = format!("{}:{}:ro", self.site.holder().display(), holder::PROGRAM_PATH);
+        let lock = format!("{}:{}:ro", lock.display(), holder::LOCK_PATH);
         let mut command = self.call();
         command.args(["run", "--detach", "--pull=never", "--network=host", "--log-driver=none", "--no-healthcheck"]);
         command.args(["--security-opt=label=disable", "--stop-timeout=0", "--name", name, "--label", &self.label()]);
@@ -217,19 +217,19 @@ impl Program for Engine {
         });
         command.args([
             "--entrypoint",
-            holder::PLACE,
+            holder::PROGRAM_PATH,
             "--volume",
             &holder,
             "--volume",
             &lock,
             image,
             name,
-            holder::LOCK,
+            holder::LOCK_PATH,
         ]);
-        run(&mut command, STARTS, always)?;
+        run(&mut command, START_TIMEOUT, always)?;
         let answer = ask(self.call().args(["container", "inspect", "--format={{.State.Pid}}", name]))?;
         let started = answer.parse::<i32>().ok().filter(|pid| *pid > 0).ok_or("its process ended at once")?;
-        holder::begun(started, name)
+        holder::wait_for_start(started, name)
             .ok_or_else(|| format!("its process {started} is not a holder with the agent's uid on this machine"))
     }
 
@@ -254,12 +254,12 @@ impl Program for Engine {
 
 /// It has no daemon and no list of containers: a container is the process that it runs.
 struct Apptainer {
-    site: Site,
+    site: RuntimeContext,
 }
 
 impl Apptainer {
     fn call(&self) -> Command {
-        let mut command = call(self.kind().word());
+        let mut command = clean_command(self.kind().as_str());
         // It builds images there, by default in /tmp.
         command.arg("--quiet").env("APPTAINER_TMPDIR", &self.site.dir);
         command
@@ -275,9 +275,9 @@ impl Apptainer {
     }
 }
 
-impl Program for Apptainer {
-    fn kind(&self) -> Kind {
-        Kind::Apptainer
+impl ContainerRuntime for Apptainer {
+    fn kind(&self) -> RuntimeKind {
+        RuntimeKind::Apptainer
     }
 
     fn bytes(&self, image: &str) -> Option<u64> {
@@ -289,7 +289,7 @@ impl Program for Apptainer {
         let fresh = file.with_extension("new");
         let mut command = self.call();
         command.args(["pull", "--force", "--disable-cache"]).arg(&fresh).arg(format!("docker://{image}"));
-        let fetched = run(&mut command, FETCHES, is_wanted)
+        let fetched = run(&mut command, PULL_TIMEOUT, is_wanted)
             .and_then(|_| fs::rename(&fresh, &file).map_err(|error| format!("{}: {error}", file.display())));
         if fetched.is_err() {
             let _ = fs::remove_file(fresh);
@@ -313,12 +313,12 @@ impl Program for Apptainer {
         Ok(empty.display().to_string())
     }
 
-    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[Shown]) -> Result<Pid, String> {
+    fn hold(&self, name: &str, image: &str, lock: &Path, shown: &[BindMount]) -> Result<Pid, String> {
         let bind = |source: &Path, at: &Path, more: &str| format!("--bind={}:{}{more}", source.display(), at.display());
         let mut command = self.call();
         command.args(["exec", "--cleanenv", "--no-mount=home,cwd", "--writable-tmpfs"]);
-        command.arg(bind(&self.site.holder(), Path::new(holder::PLACE), ":ro"));
-        command.arg(bind(lock, Path::new(holder::LOCK), ":ro"));
+        command.arg(bind(&self.site.holder(), Path::new(holder::PROGRAM_PATH), ":ro"));
+        command.arg(bind(lock, Path::new(holder::LOCK_PATH), ":ro"));
         if self.site.is_root {
             command.arg("--no-privs");
         } else {
@@ -329,17 +329,17 @@ impl Program for Apptainer {
         if self.site.has_gpus {
             command.arg("--nv");
         }
-        command.arg(self.file(image)).args([holder::PLACE, name, holder::LOCK]);
+        command.arg(self.file(image)).args([holder::PROGRAM_PATH, name, holder::LOCK_PATH]);
         detach(command, name)
     }
 
     fn end(&self, name: &str) -> Result<(), String> {
         let began = Instant::now();
         while holder::all().any(|(holder, held)| held == name && !holder.kill()) {
-            if began.elapsed() > ANSWERS {
+            if began.elapsed() > COMMAND_TIMEOUT {
                 return Err(format!("the holder of {name} does not end"));
             }
-            std::thread::sleep(LOOK);
+            std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
@@ -351,26 +351,26 @@ impl Program for Apptainer {
 
 /// Starts a holder that stays, whatever becomes of the agent, and returns once it is there.
 fn detach(mut command: Command, name: &str) -> Result<Pid, String> {
-    let failed = |error: io::Error| format!("{}: {error}", Kind::Apptainer.word());
-    let mut errors = page().map_err(failed)?;
+    let failed = |error: io::Error| format!("{}: {error}", RuntimeKind::Apptainer.as_str());
+    let mut errors = anonymous_file().map_err(failed)?;
     command.stdout(Stdio::null()).stderr(errors.try_clone().map_err(failed)?);
     // SAFETY: between fork and exec it makes one system call.
     unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
     let mut child = command.spawn().map_err(failed)?;
     let began = Instant::now();
     let holder = loop {
-        if let Some(holder) = holder::under(child.id() as i32, name) {
+        if let Some(holder) = holder::find_under(child.id() as i32, name) {
             break holder;
         }
         if let Some(status) = child.try_wait().map_err(failed)? {
             let said = read(&mut errors).map_err(failed)?;
             return Err(if said.is_empty() { status.to_string() } else { said });
         }
-        if began.elapsed() > STARTS {
-            end(&mut child);
-            return Err(format!("{} started nothing within {} s", Kind::Apptainer.word(), STARTS.as_secs()));
+        if began.elapsed() > START_TIMEOUT {
+            kill_group(&mut child);
+            return Err(format!("{} started nothing within {} s", RuntimeKind::Apptainer.as_str(), START_TIMEOUT.as_secs()));
         }
-        std::thread::sleep(LOOK);
+        std::thread::sleep(POLL_INTERVAL);
     };
     // Reaps it, whenever it ends.
     let reaps = std::thread::Builder::new().name("container".into()).spawn(move || child.wait());
@@ -383,7 +383,7 @@ mod tests {
 
     #[test]
     fn an_image_of_apptainer_is_a_file_of_its_own() {
-        let site = Site { dir: "/d".into(), id: "x".into(), is_root: true, has_gpus: false };
+        let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root: true, has_gpus: false };
         let apptainer = Apptainer { site };
         let file = |image: &str| apptainer.file(image).display().to_string();
         assert_eq!(file("docker.io/library/debian:12"), "/d/docker.io+library+debian:12.sif");
@@ -393,7 +393,7 @@ mod tests {
     #[test]
     fn each_program_gets_the_options_that_it_knows() {
         let options = |is_docker, is_root| {
-            let site = Site { dir: "/d".into(), id: "x".into(), is_root, has_gpus: true };
+            let site = RuntimeContext { dir: "/d".into(), id: "x".into(), is_root, has_gpus: true };
             Engine { is_docker, options: &[], site }.own_options().join(" ")
         };
         assert_eq!(options(true, true), "--userns=host --gpus=all");

@@ -3,7 +3,7 @@
 use crate::shim::rank::Failure;
 
 /// What registries and programs say of an image that there is not, or not for this user.
-const OF_THE_JOB: [&str; 16] = [
+const JOB_ERRORS: [&str; 16] = [
     "manifest unknown",
     "manifest_unknown",
     "name unknown",
@@ -21,26 +21,26 @@ const OF_THE_JOB: [&str; 16] = [
     "must be lowercase",
     "no image found in",
 ];
-const OF_THE_MACHINE: [&str; 4] =
+const NODE_ERRORS: [&str; 4] =
     ["no space left", "disk quota exceeded", "read-only file system", "permission denied"];
 /// What a missing host sounds like; its name may only be unknown now.
-const OF_THE_NETWORK: [&str; 4] = ["no such host", "dial tcp", "lookup ", "timeout"];
+const NETWORK_ERRORS: [&str; 4] = ["no such host", "dial tcp", "lookup ", "timeout"];
 /// Longest explanation, in characters.
-const CHARS: usize = 300;
+const MAX_MESSAGE_CHARS: usize = 300;
 
 /// A failure that is neither the machine's nor met by each attempt is one of the network.
-pub fn judge(image: &str, said: &str) -> Failure {
+pub fn classify(image: &str, said: &str) -> Failure {
     let words = said.to_lowercase();
     let has = |signs: &[&str]| signs.iter().any(|sign| words.contains(sign));
-    let in_vain = has(&OF_THE_JOB) && !has(&OF_THE_NETWORK);
-    let node_fault = has(&OF_THE_MACHINE) && !in_vain;
+    let in_vain = has(&JOB_ERRORS) && !has(&NETWORK_ERRORS);
+    let node_fault = has(&NODE_ERRORS) && !in_vain;
     Failure { node_fault, in_vain, why: format!("image {image} can't be pulled: {}", last(said)) }
 }
 
 /// The end of what was said, in one line: programs begin with what they were doing.
 fn last(said: &str) -> String {
     let line = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect::<Vec<_>>().join("; ");
-    match line.char_indices().rev().nth(CHARS - 1) {
+    match line.char_indices().rev().nth(MAX_MESSAGE_CHARS - 1) {
         Some((at, _)) if at > 0 => format!("... {}", &line[at..]),
         _ => line,
     }
@@ -53,7 +53,7 @@ mod tests {
     #[test]
     fn a_missing_image_is_told_from_a_missing_network() {
         let judge = |said: &str| {
-            let Failure { node_fault, in_vain, .. } = judge("debian:99", said);
+            let Failure { node_fault, in_vain, .. } = classify("debian:99", said);
             (node_fault, in_vain)
         };
         for said in [
@@ -79,8 +79,8 @@ mod tests {
 
     #[test]
     fn the_end_of_a_long_explanation_is_told() {
-        let why = judge("i", &format!("Error: {}\nmanifest unknown\n", "é".repeat(400))).why;
+        let why = classify("i", &format!("Error: {}\nmanifest unknown\n", "é".repeat(400))).why;
         assert!(why.starts_with("image i can't be pulled: ... é") && why.ends_with("é; manifest unknown"), "{why}");
-        assert_eq!(judge("i", "no\n\n").why, "image i can't be pulled: no");
+        assert_eq!(classify("i", "no\n\n").why, "image i can't be pulled: no");
     }
 }

@@ -7,8 +7,8 @@ use proto::v1;
 
 use super::{ack, body, desired_of, ended, lease, registered};
 use crate::agent::core::{Action, Core, Event};
-use crate::agent::events::{Container, Root};
-use crate::agent::part::Rank;
+use crate::agent::events::{Container, ContainerRoot};
+use crate::agent::part::RankState;
 use crate::shim::rank::Failure;
 use crate::shim::record::Pid;
 
@@ -71,8 +71,8 @@ impl World {
                 Action::Contain { token, .. } => {
                     prop_assert!(self.contained.insert(token), "token {token} has two containers");
                     let made = match token.is_multiple_of(2) {
-                        true => Container::Failed(Failure::of_node("no room".into())),
-                        false => Container::Made(Root { holder: Pid { number: 7, start: 1 }, env: BTreeMap::new() }),
+                        true => Container::Failed(Failure::node_fault("no room".into())),
+                        false => Container::Made(ContainerRoot { holder: Pid { number: 7, start: 1 }, env: BTreeMap::new() }),
                     };
                     let events = [Container::Fetching, made].map(|container| Event::Container { token, container });
                     self.asked.extend(events);
@@ -87,7 +87,7 @@ impl World {
                         prop_assert!(launch.deadline <= allowed, "{} > {allowed}", launch.deadline);
                         self.alive.insert(token, launch.deadline);
                         self.allowed.insert(token, launch.deadline);
-                        let ranks = vec![Rank::Started];
+                        let ranks = vec![RankState::Started];
                         self.asked.push(Event::Launched { token, port: 1, ranks });
                     }
                 }
@@ -146,7 +146,7 @@ impl World {
             7 => {
                 let token = *self.alive.keys().nth(pick % self.alive.len().max(1))?;
                 self.alive.remove(&token);
-                let rank = if pick.is_multiple_of(4) { Rank::Vanished } else { ended(pick as i32 % 3) };
+                let rank = if pick.is_multiple_of(4) { RankState::Vanished } else { ended(pick as i32 % 3) };
                 Some(Event::Rank { token, local: 0, rank })
             }
             8 if !self.asked.is_empty() => Some(self.asked.remove(pick % self.asked.len())),

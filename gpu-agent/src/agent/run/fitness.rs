@@ -6,43 +6,43 @@ use proto::v1;
 use tonic::Code;
 
 use super::Agent;
-use crate::agent::caretaker::Disk;
-use crate::agent::conditions::Conditions;
+use crate::agent::caretaker::DiskStatus;
+use crate::agent::conditions::GpuMonitor;
 use crate::agent::core::Event;
-use crate::agent::driver::Driver;
-use crate::agent::files::Files;
-use crate::agent::health_reports::{Passing, Unfit};
-use crate::agent::launcher::Order;
-use crate::agent::neighbours::Neighbours;
+use crate::agent::driver::DriverMonitor;
+use crate::agent::files::IoWatchdog;
+use crate::agent::health_reports::{TransientState, UnfitReason};
+use crate::agent::launcher::LauncherRequest;
+use crate::agent::neighbours::OtherAgents;
 use crate::agent::session::with_advice;
-use crate::agent::turnover::Turnover;
+use crate::agent::turnover::PrologEpilog;
 use crate::agent::{environment, health, remarks};
 use crate::clock::boot_ms;
 use crate::discovery::Fault;
-use crate::shim::space::Lack;
+use crate::shim::space::Shortage;
 
 /// Wait before a failed report is repeated.
-const HEALTH_RETRY: Duration = Duration::from_secs(1);
+const HEALTH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a healthy GPU gets no new work, from what the agent itself can see.
 fn why(
-    files: &Files,
-    disk: &Disk,
-    driver: &Driver,
-    neighbours: &Neighbours,
-    (conditions, turnover): (&Conditions, &Turnover),
+    files: &IoWatchdog,
+    disk: &DiskStatus,
+    driver: &DriverMonitor,
+    neighbours: &OtherAgents,
+    (conditions, turnover): (&GpuMonitor, &PrologEpilog),
 ) -> impl Fn(&v1::GpuFacts) -> Option<String> {
-    let hangs = files.hangs().map(|what| format!("{}: {what}", health::DISK_HANGS));
-    let full = disk.lacks().map(|lack| {
-        format!("{}: the disk with the directory of this machine's agent {}", health::DISK_FULL, lack.told())
+    let hangs = files.hung_operation().map(|what| format!("{}: {what}", health::DISK_HANGS));
+    let full = disk.shortage().map(|lack| {
+        format!("{}: the disk with the directory of this machine's agent {}", health::DISK_FULL, lack.description())
     });
-    let refuses = files.refuses().map(|error| format!("{}: {}", health::READ_ONLY, refused(&error)));
+    let refuses = files.write_error().map(|error| format!("{}: {}", health::READ_ONLY, refused(&error)));
     let upgraded = driver.upgraded().map(|why| format!("{}: {why}", health::DRIVER_UPGRADED));
     let of_all = hangs.or(refuses).or(full).or(upgraded);
     let (neighbours, conditions, turnover) = (neighbours.clone(), conditions.clone(), turnover.clone());
     move |gpu| {
         let used = || neighbours.use_of(&gpu.uuid).map(|why| format!("{}: {why}", health::IN_USE));
-        let own = || conditions.why(&gpu.uuid).or_else(|| turnover.why(&gpu.uuid));
+        let own = || conditions.unavailable_reason(&gpu.uuid).or_else(|| turnover.unavailable_reason(&gpu.uuid));
         of_all.clone().or_else(used).or_else(own)
     }
 }
@@ -73,25 +73,25 @@ impl Agent {
     }
 
     fn take_faults(&mut self) {
-        let loads = self.conditions.loads();
-        loads.iter().for_each(|(gpu, load)| self.core.see_load(gpu, *load));
-        self.meter.see(self.core.at_work(), &loads);
+        let loads = self.conditions.take_loads();
+        loads.iter().for_each(|(gpu, load)| self.core.record_load(gpu, *load));
+        self.meter.observe(self.core.running_attempts(), &loads);
         let heard = self.backend.drain_health();
         heard
             .iter()
-            .filter(|event| health::fact(event).is_some())
-            .for_each(|event| self.conditions.heard(&event.gpu_uuid));
-        for event in heard.into_iter().chain(self.conditions.faults()) {
+            .filter(|event| health::from_event(event).is_some())
+            .for_each(|event| self.conditions.record_driver_error(&event.gpu_uuid));
+        for event in heard.into_iter().chain(self.conditions.take_faults()) {
             tracing::warn!(gpu = %event.gpu_uuid, what = ?event.what, meaning = event.judgement.meaning, "GPU");
             if matches!(event.what, Fault::Lost) {
                 // CUDA may renumber the GPUs behind the lost one.
                 self.in_order.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).clear();
             }
-            self.note_health(health::fact(&event).into_iter().collect());
+            self.note_health(health::from_event(&event).into_iter().collect());
         }
-        let failed = self.turnover.faults();
+        let failed = self.turnover.take_faults();
         let failed: Vec<v1::GpuHealthFact> =
-            failed.iter().filter_map(|(gpu, why)| health::failed(&self.facts.gpus, gpu, why)).collect();
+            failed.iter().filter_map(|(gpu, why)| health::from_failed_test(&self.facts.gpus, gpu, why)).collect();
         self.note_health(failed);
     }
 
@@ -99,10 +99,10 @@ impl Agent {
     fn passing(&mut self) -> Vec<v1::GpuHealthFact> {
         let own = (&self.conditions, &self.turnover);
         let why = why(&self.files, &self.disk, &self.driver, &self.neighbours, own);
-        self.health.passing.troubles = health::troubles(&self.facts.gpus, why);
+        self.health.passing.troubles = health::transient_conditions(&self.facts.gpus, why);
         let troubles = &self.health.passing.troubles;
         let of = |gpu: &v1::GpuFacts| troubles.iter().find(|trouble| trouble.gpu_uuid == gpu.uuid);
-        health::of_machine(&self.facts.gpus, |gpu| of(gpu).map(|trouble| trouble.reason.clone()))
+        health::from_node_state(&self.facts.gpus, |gpu| of(gpu).map(|trouble| trouble.reason.clone()))
     }
 
     fn note_health(&mut self, mut facts: Vec<v1::GpuHealthFact>) {
@@ -113,12 +113,12 @@ impl Agent {
             facts.retain(|fact| !fact.end_lease || fact.xid != 0);
             facts.iter_mut().for_each(|fact| fact.end_lease = false);
         }
-        facts.iter().filter(|fact| fact.end_lease).for_each(|fact| self.core.excuse(&fact.gpu_uuid));
+        facts.iter().filter(|fact| fact.end_lease).for_each(|fact| self.core.record_gpu_fault(&fact.gpu_uuid));
         self.health.add(facts);
     }
 
     /// Takes over the faults that the agent before this one could not report.
-    pub(super) fn take_unheard(&mut self, mut faults: Vec<v1::GpuHealthFact>) {
+    pub(super) fn load_unreported_faults(&mut self, mut faults: Vec<v1::GpuHealthFact>) {
         self.unheard_kept.clone_from(&faults);
         // Another GPU may have the slot of one that has vanished.
         faults.retain(|fault| self.facts.gpus.iter().any(|gpu| gpu.uuid == fault.gpu_uuid));
@@ -134,47 +134,47 @@ impl Agent {
         self.health.ended(reply.is_some());
         if reply.is_none() && !self.unheard_kept.is_empty() {
             // The disk may have refused them.
-            let _ = self.orders.send(Order::Unheard(self.unheard_kept.clone()));
+            let _ = self.orders.send(LauncherRequest::Unheard(self.unheard_kept.clone()));
         }
         let without_fault = reply.unwrap_or_default().without_fault;
-        let has_new_fault = |gpu: &String| self.health.unheard().any(|fault| fault.gpu_uuid == *gpu);
+        let has_new_fault = |gpu: &String| self.health.unreported_faults().any(|fault| fault.gpu_uuid == *gpu);
         health::forget(&mut self.facts.gpus, |gpu| without_fault.contains(gpu) && !has_new_fault(gpu));
         self.take_health();
     }
 
     /// Tells the cluster and later jobs that the machine has another address.
     pub(super) fn follow_address(&mut self) {
-        let Some(ip) = self.core.may_move().then(|| self.home.moved(&self.options)).flatten() else { return };
+        let Some(ip) = self.core.may_change_address().then(|| self.home.moved(&self.options)).flatten() else { return };
         let (host, port) =
             (ip.to_string(), self.facts.address.rsplit_once(':').and_then(|(_, port)| port.parse().ok()));
         tracing::warn!(from = self.facts.host, to = host, "this machine has another address: the cluster is told");
         self.facts.address = environment::join(&host, port.unwrap_or_default());
         self.facts.host.clone_from(&host);
-        let _ = self.orders.send(Order::Move(host));
+        let _ = self.orders.send(LauncherRequest::Move(host));
         let _ = self.senders.events.send(Event::Moved);
     }
 
-    fn unfit(&mut self) -> Unfit {
+    fn unfit(&mut self) -> UnfitReason {
         if let Some(no_jobs) = &self.no_jobs {
             return Some((no_jobs.word, no_jobs.why.clone()));
         }
-        if let Some(why) = self.access.closed() {
+        if let Some(why) = self.access.denial_reason() {
             return Some((health::DIR_CLOSED, format!("{why}; it comes back by itself then")));
         }
-        if let Some(what) = self.files.hangs() {
+        if let Some(what) = self.files.hung_operation() {
             return Some((health::DISK_HANGS, format!("{what}; it comes back by itself once that answers")));
         }
-        if let Some(error) = self.files.refuses() {
+        if let Some(error) = self.files.write_error() {
             return Some((health::READ_ONLY, format!("{}; it comes back by itself once it can", refused(&error))));
         }
-        if let Some(lack) = self.disk.lacks() {
+        if let Some(lack) = self.disk.shortage() {
             let then = match (lack, self.disk.holder()) {
-                (Lack::Inodes, _) => "files there are deleted".to_owned(),
-                (Lack::Room, holder) if holder.is_empty() => "there is room".to_owned(),
-                (Lack::Room, holder) => format!("there is room: {holder}"),
+                (Shortage::Inodes, _) => "files there are deleted".to_owned(),
+                (Shortage::Room, holder) if holder.is_empty() => "there is room".to_owned(),
+                (Shortage::Room, holder) => format!("there is room: {holder}"),
             };
             let disk = "the disk with the directory of its agent";
-            return Some((health::DISK_FULL, format!("{disk} {}, and jobs start once {then}", lack.told())));
+            return Some((health::DISK_FULL, format!("{disk} {}, and jobs start once {then}", lack.description())));
         }
         if let Some(why) = self.namespaces.refused() {
             return Some(("NO_NAMESPACES", format!("{why}; the machine comes back by itself once that is mended")));
@@ -182,25 +182,25 @@ impl Agent {
         if let Some(why) = self.turnover.refusal() {
             return Some((health::CHECK_FAILED, why));
         }
-        self.home.is_gone().then(|| ("ADDRESS_GONE", self.home.told().to_owned()))
+        self.home.is_gone().then(|| ("ADDRESS_GONE", self.home.lost_address_message().to_owned()))
     }
 
     /// Remarks for operators on a machine that still takes work.
     pub(super) fn remark(&self) -> String {
         let leader = self.session.as_ref().and_then(|session| session.leader.as_ref());
         let hidden = leader.and_then(|leader| remarks::unreachable(&self.options, leader));
-        let undying = self.undying.told(|token| self.core.job_of(token));
-        let (lacks, unreached) = (self.needs.told(), self.unreached.told());
-        let told = [undying, self.accounts.told(), lacks, unreached, self.clock.told(), self.driver.told(), hidden];
+        let undying = self.undying.warning(|token| self.core.job_of(token));
+        let (lacks, unreached) = (self.needs.warning(), self.unreached.warning());
+        let told = [undying, self.accounts.warning(), lacks, unreached, self.clock.warning(), self.driver.warning(), hidden];
         told.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 
     /// Reports what has changed of the GPUs, and of whether the machine can take new work. Nothing goes out beside a registration: that
     /// carries the GPUs' state from its own beginning, and could take effect after a newer report.
     pub(super) fn report_health(&mut self) {
-        if !self.health.unheard().eq(&self.unheard_kept) {
-            self.unheard_kept = self.health.unheard().cloned().collect();
-            let _ = self.orders.send(Order::Unheard(self.unheard_kept.clone()));
+        if !self.health.unreported_faults().eq(&self.unheard_kept) {
+            self.unheard_kept = self.health.unreported_faults().cloned().collect();
+            let _ = self.orders.send(LauncherRequest::Unheard(self.unheard_kept.clone()));
         }
         let (node_id, epoch) = (self.core.node_id(), self.core.epoch());
         if epoch == 0 {
@@ -212,7 +212,7 @@ impl Agent {
         }
         self.health.passing.unfit = unfit;
         let Some(facts) = self.core.serves().then(|| self.health.next(epoch, boot_ms())).flatten() else { return };
-        let Passing { unfit, troubles: gpus } = self.health.passing.clone();
+        let TransientState { unfit, troubles: gpus } = self.health.passing.clone();
         let unfit = unfit.map_or("OK".to_owned(), |(word, why)| format!("{word}: {why}"));
         let report = v1::ReportHealthRequest { node_id, epoch, facts, unfit, troubles: Some(v1::GpuTroubles { gpus }) };
         let (client, ended, troubles) = (self.client.clone(), self.senders.health.clone(), self.troubles.clone());
@@ -227,10 +227,10 @@ impl Agent {
                     Some(v1::ReportHealthReply::default())
                 }
                 Err(error) => {
-                    if troubles.is_news(&format!("health: {error}")) {
+                    if troubles.should_log(&format!("health: {error}")) {
                         tracing::warn!(error = with_advice(&error), "the state of GPUs was not reported");
                     }
-                    tokio::time::sleep(HEALTH_RETRY).await;
+                    tokio::time::sleep(HEALTH_RETRY_DELAY).await;
                     None
                 }
             };

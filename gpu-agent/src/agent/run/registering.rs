@@ -6,16 +6,16 @@ use proto::{reason, v1};
 
 use super::Agent;
 use crate::agent::admission;
-use crate::agent::containers::{Kind, LABEL};
-use crate::agent::core::{Event, Listing};
+use crate::agent::containers::{RuntimeKind, LABEL};
+use crate::agent::core::{Event, AttemptListing};
 use crate::agent::session::{another_cluster, for_registration, is_final, is_removed, with_advice};
-use crate::agent::{Error, Left};
+use crate::agent::{Error, ExitReason};
 
 /// A registration with more labels is refused.
-const LABELS: usize = 32;
+const MAX_LABELS: usize = 32;
 
 impl Agent {
-    pub(super) fn register(&self, listing: Listing) {
+    pub(super) fn register(&self, listing: AttemptListing) {
         let first = self.core.epoch() == 0;
         // The leader judges all jobs of a silent machine by one word, so it is that of the one that is held least.
         let kill = self.weakly_held.values().max().map_or(self.facts.kill.as_str(), |word| word).to_owned();
@@ -44,10 +44,10 @@ impl Agent {
                 Ok((reply, _)) if reply.incarnation < generation => {
                     let leader = client.leader().unwrap_or_default();
                     client.found_silent(&leader);
-                    if troubles.is_news("an older generation") {
+                    if troubles.should_log("an older generation") {
                         let certificate = client.is_encrypted().then_some(&*dir);
                         let both = (reply.incarnation, generation);
-                        tracing::warn!("{}", told_older(&leader, both, &name, certificate));
+                        tracing::warn!("{}", older_generation_message(&leader, both, &name, certificate));
                     }
                     Event::RegisterFailed
                 }
@@ -64,7 +64,7 @@ impl Agent {
                     return;
                 }
                 Err(error) => {
-                    if troubles.is_news(&format!("register: {error}")) {
+                    if troubles.should_log(&format!("register: {error}")) {
                         tracing::warn!(error = with_advice(&error), "not registered");
                     }
                     Event::RegisterFailed
@@ -75,18 +75,18 @@ impl Agent {
     }
 
     /// Labels the machine with the program by which it runs containers. A label that its operator gives stays.
-    pub(super) fn label(&mut self, program: Option<Kind>) {
+    pub(super) fn label(&mut self, program: Option<RuntimeKind>) {
         if self.options.labels.contains_key(LABEL) {
             return;
         }
-        if self.options.labels.len() >= LABELS {
+        if self.options.labels.len() >= MAX_LABELS {
             tracing::warn!(
-                "the machine has {LABELS} labels of its own, the most there can be: it gets no jobs with an image"
+                "the machine has {MAX_LABELS} labels of its own, the most there can be: it gets no jobs with an image"
             );
             return;
         }
         match program {
-            Some(program) => self.facts.labels.insert(LABEL.to_owned(), program.word().to_owned()),
+            Some(program) => self.facts.labels.insert(LABEL.to_owned(), program.as_str().to_owned()),
             None => self.facts.labels.remove(LABEL),
         };
     }
@@ -99,12 +99,12 @@ impl Agent {
     /// What follows a refusal: the agent ends with it. But if another machine has the name that this one kept, the cluster
     /// expects nothing more of the jobs here. So this one gives that name up as soon as no process of them is left; `None`:
     /// some are, and the agent tries again.
-    pub(super) fn give_way(&self, error: Error) -> Result<Option<Left>, Error> {
+    pub(super) fn handle_rejection(&self, error: Error) -> Result<Option<ExitReason>, Error> {
         let is_taken = matches!(&error, Error::Refused(refusal) if refusal.reason() == reason::IDENTITY_CONFLICT.name);
         let Some(other) = self.other_name().filter(|_| is_taken) else { return Err(error) };
         let known = &self.facts.name;
         if self.core.has_processes() {
-            if self.troubles.is_news("another machine has the name") {
+            if self.troubles.should_log("another machine has the name") {
                 tracing::warn!(
                     "another machine has the name {known} by now: this one is called {other} once its jobs have ended, with their leases \
                      at the latest"
@@ -112,15 +112,15 @@ impl Agent {
             }
             return Ok(None);
         }
-        self.identity.membership.leave_name()?;
+        self.identity.membership.forget_name()?;
         tracing::warn!("another machine has the name {known} by now: this one is called {other} from here on");
-        Ok(Some(Left::Renamed))
+        Ok(Some(ExitReason::Renamed))
     }
 }
 
 /// What to do about a replica of the cluster as it was before a restore. `certificate`: the directory that has one, in a
 /// secure cluster.
-fn told_older(leader: &str, (theirs, ours): (u32, u32), name: &str, certificate: Option<&Path>) -> String {
+fn older_generation_message(leader: &str, (theirs, ours): (u32, u32), name: &str, certificate: Option<&Path>) -> String {
     let copy = certificate.map(|dir| format!(" but for a copy of {}", dir.join(admission::FILE).display()));
     format!(
         "the replica at {leader} belongs to this cluster as it was before it was restored (generation {theirs}, this machine follows {ours}): stop \
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn both_ways_out_of_a_practised_restore_are_told() {
-        let told = |certificate| told_older("r1:7401", (0, 7), "n1", certificate);
+        let told = |certificate| older_generation_message("r1:7401", (0, 7), "n1", certificate);
         let open = told(None);
         assert!(open.contains("an address of the restored cluster") && open.contains("for practice only"), "{open}");
         assert!(open.ends_with("--server r1:7401 --name n1 --dir NEW, where NEW is empty"), "{open}");

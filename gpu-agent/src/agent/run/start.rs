@@ -15,48 +15,48 @@ use tokio::task::JoinHandle;
 use trust::{Key, Tls};
 
 use super::{Agent, channels};
-use crate::agent::access::Access;
+use crate::agent::access::DirAccess;
 use crate::agent::accounts::Accounts;
-use crate::agent::admission::{self, Admission};
-use crate::agent::arrivals::Arrivals;
-use crate::agent::attach::{Site, attach_all, catch_up, look_again};
+use crate::agent::admission::{self, Enrollment};
+use crate::agent::arrivals::StartMonitor;
+use crate::agent::attach::{ReattachContext, attach_all, repair_fence, retry_until_resolved};
 use crate::agent::attempts::Attempts;
-use crate::agent::caretaker::{Caretaker, Disk};
+use crate::agent::caretaker::{DiskGc, DiskStatus};
 use crate::agent::checkpoint_relay::CheckpointRelay;
-use crate::agent::conditions::Conditions;
-use crate::agent::containers::{self, Containers, Programs};
+use crate::agent::conditions::GpuMonitor;
+use crate::agent::containers::{self, Containers, RuntimeChoice};
 use crate::agent::core::{Core, Event};
-use crate::agent::cpus::Cpus;
+use crate::agent::cpus::CpuAllocator;
 use crate::agent::declared::Devices;
-use crate::agent::driver::Driver;
-use crate::agent::enforced::{Enforced, base_v2};
-use crate::agent::fence::{Fence, Found};
-use crate::agent::files::{Files, Lane};
-use crate::agent::forker::Forker;
+use crate::agent::driver::DriverMonitor;
+use crate::agent::enforced::{CgroupSupport, base_v2};
+use crate::agent::fence::{Fence, FenceStatus};
+use crate::agent::files::{IoWatchdog, IoRuntime};
+use crate::agent::forker::Zygote;
 use crate::agent::health_reports::HealthReports;
 use crate::agent::history::History;
-use crate::agent::home::{Home, host_name, host_of};
+use crate::agent::home::{AdvertisedAddress, host_name, advertised_host};
 use crate::agent::identity::{Identity, Joined, Membership, name_of};
-use crate::agent::input::{CLIENT_COMES, Inputs};
-use crate::agent::launcher::{Launcher, Order, Setup};
-use crate::agent::logs::{self, Logs};
+use crate::agent::input::{CLAIM_TIMEOUT, StdinPipes};
+use crate::agent::launcher::{Launcher, LauncherRequest, Setup};
+use crate::agent::logs::{self, NodeService};
 use crate::agent::machine::{self, Hardware};
-use crate::agent::meeting::Unreached;
-use crate::agent::meter::Meter;
-use crate::agent::namespaces::Namespaces;
-use crate::agent::needs::Needs;
-use crate::agent::neighbours::{Neighbours, alive_in};
-use crate::agent::pages::Pages;
+use crate::agent::meeting::UnreachablePeer;
+use crate::agent::meter::UsageMeter;
+use crate::agent::namespaces::NamespaceMonitor;
+use crate::agent::needs::Preflight;
+use crate::agent::neighbours::{OtherAgents, alive_in};
+use crate::agent::pages::ControlWriter;
 use crate::agent::ports::Ports;
-use crate::agent::readers::{ClusterTime, Readers};
-use crate::agent::remarks::Clock;
-use crate::agent::renewal::Renewal;
-use crate::agent::retention::Steady;
-use crate::agent::session::{PATIENCE, Troubles};
+use crate::agent::readers::{ClusterTime, Authorizer};
+use crate::agent::remarks::ClockSkew;
+use crate::agent::renewal::CertRenewal;
+use crate::agent::retention::ClockStability;
+use crate::agent::session::{RPC_TIMEOUTS, LogThrottle};
 use crate::agent::shims::Shims;
-use crate::agent::turnover::Turnover;
-use crate::agent::undying::Undying;
-use crate::agent::writer::{self, Writer};
+use crate::agent::turnover::PrologEpilog;
+use crate::agent::undying::UnkillableMonitor;
+use crate::agent::writer::{self, OwnerStamp};
 use crate::agent::{
     Error, Options, environment, inventory, journals, program, resident, rights, service, unheard, unseen,
 };
@@ -70,13 +70,13 @@ impl Agent {
     pub(super) async fn start(mut options: Options) -> Result<Self, Error> {
         if options.awake {
             clock::count_time_awake();
-            options.shim.push(shim::AWAKE.into());
+            options.shim.push(shim::AWAKE_FLAG.into());
         }
-        let is_open = options.ca.is_none() && admission::kept(&options.dir)?.is_none();
+        let is_open = options.ca.is_none() && admission::load(&options.dir)?.is_none();
         if is_open {
             check_exposure(&options)?;
         }
-        resident::keep_near(&mut options.shim);
+        resident::use_memory_copy(&mut options.shim);
         if let Err(error) = Alarm::new() {
             tracing::warn!(
                 %error,
@@ -85,23 +85,23 @@ impl Agent {
             );
         }
         descriptors::raise();
-        descriptors::keep_inherited();
-        memory::spare();
+        descriptors::set_cloexec_on_inherited();
+        memory::protect();
         let cpu_seconds = cpu_time::raise();
-        let files = Files::watched().map_err(Error::io("thread"))?;
-        let lane = Lane::open().map_err(Error::io("threads"))?;
-        let directory = Directory::open(&options, is_open, &files).await?;
+        let files = IoWatchdog::start().map_err(Error::io("thread"))?;
+        let lane = IoRuntime::open().map_err(Error::io("threads"))?;
+        let directory = DataDir::open(&options, is_open, &files).await?;
         options.ca = directory.admission.as_ref().map(|admission| admission.tls.ca());
         let is_busy = !directory.fence.content.live.is_empty();
-        let machine = Equipment::look(&options, &directory.identity, is_busy).await?;
+        let machine = NodeSetup::look(&options, &directory.identity, is_busy).await?;
         let namespace = machine.namespace();
         let (mut agent, work) = Self::assemble(options, files, lane, directory, machine).await?;
-        agent.take_unheard(unheard::read(&agent.identity.dir, &work.boot));
+        agent.load_unreported_faults(unheard::read(&agent.identity.dir, &work.boot));
         agent.look_at_gpus().await;
-        agent.access.look().await;
-        agent.follow_earlier(&work.attempts);
+        agent.access.check().await;
+        agent.resume_epilogs(&work.attempts);
         agent.start_threads(work)?;
-        tokio::spawn(service::look(cpu_seconds));
+        tokio::spawn(service::warn_about_settings(cpu_seconds));
         let _ = agent.senders.events.send(Event::Tick);
         agent.looks = agent.watches(namespace);
         Ok(agent)
@@ -110,39 +110,39 @@ impl Agent {
     /// Opens the ways to this agent, takes over the attempts of the one before it, and puts the parts together.
     async fn assemble(
         options: Options,
-        files: Files,
-        lane: Lane,
-        directory: Directory,
-        machine: Equipment,
-    ) -> Result<(Self, Work), Error> {
-        let Directory { identity, joined, admission, boot, mut fence, found, attempts } = directory;
-        let renewal = Renewal::of(&options)?;
+        files: IoWatchdog,
+        lane: IoRuntime,
+        directory: DataDir,
+        machine: NodeSetup,
+    ) -> Result<(Self, WorkerResources), Error> {
+        let DataDir { identity, joined, admission, boot, mut fence, found, attempts } = directory;
+        let renewal = CertRenewal::new(&options)?;
         let (tls, key) = admission.map(|admission| (admission.tls, admission.key)).unzip();
         let cluster = Arc::new(Mutex::new(joined.cluster.clone()));
-        let inputs = Inputs::new(attempts.clone(), CLIENT_COMES);
+        let inputs = StdinPipes::new(attempts.clone(), CLAIM_TIMEOUT);
         let named = (&*machine.name, tls.is_some());
-        let forker = Forker::new(&options.shim);
-        let needs = Needs::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), forker.clone());
-        if let Err(error) = program::link(&program::dir_beside(attempts.root())) {
+        let forker = Zygote::new(&options.shim);
+        let needs = Preflight::new(named, &identity.dir, attempts.root(), machine.accounts.clone(), forker.clone());
+        if let Err(error) = program::link(&program::bin_dir(attempts.root())) {
             tracing::warn!(%error, "no link to this program was made: jobs find ares only if their PATH has it");
         }
-        let access = Access::to(attempts.root(), &machine.accounts);
-        let meter = Meter::new(attempts.clone());
+        let access = DirAccess::new(attempts.root(), &machine.accounts);
+        let meter = UsageMeter::new(attempts.clone());
         let logs = (inputs.clone(), attempts.clone(), needs.clone(), meter.clone());
         let (address, time) = serve_logs(&options, &identity, logs, cluster.clone(), &lane.handle, tls.clone()).await?;
         let facts = machine.facts(&options, &identity, address.port());
         let namespace = machine.namespace();
 
         let (senders, inbox) = channels();
-        let pages = Pages::open(files.clone(), lane.handle.clone()).map_err(Error::io("thread"))?;
+        let pages = ControlWriter::open(files.clone(), lane.handle.clone()).map_err(Error::io("thread"))?;
         let shims = Shims::new(senders.events.clone(), options.hangs_after, pages);
         let seen = (fence.content.generation, fence.content.index);
         let mut core = Core::new(seen.max((joined.generation, 0)));
-        identity.membership.follow(seen.0)?;
+        identity.membership.save_generation(seen.0)?;
         let joined = Joined { generation: joined.generation.max(seen.0), ..joined };
-        let Equipment { hardware, devices, backend, accounts, no_jobs, containment, enforced, .. } = machine;
-        let mut cpus = Cpus::new(hardware.cpus_by_numa.clone());
-        let site = Site { attempts: attempts.clone(), shims: shims.clone(), boot: boot.clone(), found };
+        let NodeSetup { hardware, devices, backend, accounts, no_jobs, containment, enforced, .. } = machine;
+        let mut cpus = CpuAllocator::new(hardware.cpus_by_numa.clone());
+        let site = ReattachContext { attempts: attempts.clone(), shims: shims.clone(), boot: boot.clone(), found };
         let settled = take_over(&site, &mut fence, &mut cpus, &mut core, &senders.events, &lane.handle)?;
         let (orders, queue) = blocking::channel();
         let client = follow_cluster(&options, &identity, &joined.cluster, tls, &orders)?;
@@ -160,9 +160,9 @@ impl Agent {
         let history = History::new(attempts.clone(), lane.handle.clone());
         let max_token = fence.content.max_token;
         let weakly_held = if namespace.is_some() { weakly_held(&attempts, &fence, &boot) } else { BTreeMap::new() };
-        let turnover = Turnover::new(&options, &facts.name, backend.clone(), attempts.clone());
+        let turnover = PrologEpilog::new(&options, &facts.name, backend.clone(), attempts.clone());
         let (numa_of_gpu, rocr) = (hardware.numa_of_gpu(), hardware.rocr.clone());
-        let work = Work {
+        let work = WorkerResources {
             fence,
             attempts,
             inputs,
@@ -178,7 +178,7 @@ impl Agent {
             queue,
         };
         let agent = Self {
-            fence_new: found == Found::Damaged,
+            fence_new: found == FenceStatus::Damaged,
             weakly_held,
             core,
             client,
@@ -190,35 +190,35 @@ impl Agent {
             orders,
             senders,
             inbox,
-            troubles: Troubles::default(),
+            troubles: LogThrottle::default(),
             session: None,
             sessions: 0,
             cluster,
-            in_order: Arc::new(Mutex::new(environment::in_order(&hardware.gpus, hardware.simulated))),
+            in_order: Arc::new(Mutex::new(environment::cuda_order(&hardware.gpus, hardware.simulated))),
             gpu_signal: backend.health_signal(),
             backend,
-            disk: Disk::of(&identity.dir),
+            disk: DiskStatus::for_dir(&identity.dir),
             files,
-            neighbours: Neighbours::of(&facts.gpus),
-            driver: Driver::of(&hardware.notes),
-            conditions: Conditions::default(),
+            neighbours: OtherAgents::new(&facts.gpus),
+            driver: DriverMonitor::new(&hardware.notes),
+            conditions: GpuMonitor::default(),
             meter,
             turnover,
             lane,
             health: HealthReports::default(),
             unheard_kept: Vec::new(),
             looks: Vec::new(),
-            home: Home::of(&options, &facts.host),
-            namespaces: Namespaces::default(),
-            undying: Undying::default(),
-            clock: Clock::default(),
+            home: AdvertisedAddress::new(&options, &facts.host),
+            namespaces: NamespaceMonitor::default(),
+            undying: UnkillableMonitor::default(),
+            clock: ClockSkew::default(),
             time,
             renewal,
             accounts,
             needs,
             forker,
             access,
-            unreached: Unreached::default(),
+            unreached: UnreachablePeer::default(),
             containers,
             no_jobs,
             options,
@@ -232,7 +232,7 @@ impl Agent {
     /// Finds the GPUs that can take no job now, so that the registration says so.
     async fn look_at_gpus(&mut self) {
         if let Some(program) = self.others() {
-            self.neighbours.look(&self.identity.dir, &program);
+            self.neighbours.rescan(&self.identity.dir, &program);
         }
         let backend = self.backend.clone();
         let looked = tokio::task::spawn_blocking(move || {
@@ -240,7 +240,7 @@ impl Agent {
             backend.vitals()
         });
         if let Ok(read) = looked.await {
-            self.conditions.see(read);
+            self.conditions.observe(read);
         }
         self.take_first_health();
     }
@@ -252,24 +252,24 @@ impl Agent {
     }
 
     /// Starts the launcher, and the caretaker of the agent's disk.
-    fn start_threads(&self, work: Work) -> Result<(), Error> {
-        let Work { fence, attempts, inputs, cpus, boot, key, containment, enforced, .. } = work;
-        let Work { numa_of_gpu, rocr, devices, settled, queue, .. } = work;
+    fn start_threads(&self, work: WorkerResources) -> Result<(), Error> {
+        let WorkerResources { fence, attempts, inputs, cpus, boot, key, containment, enforced, .. } = work;
+        let WorkerResources { numa_of_gpu, rocr, devices, settled, queue, .. } = work;
         let (options, facts) = (&self.options, &self.facts);
-        self.disk.tell(self.gpu_signal.clone());
-        self.files.tell(self.gpu_signal.clone());
+        self.disk.subscribe(self.gpu_signal.clone());
+        self.files.subscribe(self.gpu_signal.clone());
         let (ended, over) = blocking::channel();
         let _ = ended.send(settled);
-        let caretaker = Caretaker::new(
+        let caretaker = DiskGc::new(
             &self.identity.dir,
-            Writer { steady: Steady::of(&boot), machine: facts.name.clone(), address: facts.address.clone() },
+            OwnerStamp { steady: ClockStability::new(&boot), machine: facts.name.clone(), address: facts.address.clone() },
             attempts.clone(),
             options.keep_output,
             self.disk.clone(),
             self.orders.clone(),
             self.files.clone(),
         );
-        let arrivals = Arrivals {
+        let arrivals = StartMonitor {
             shims: self.shims.clone(),
             attempts: attempts.clone(),
             containment: containment.clone(),
@@ -330,7 +330,7 @@ impl Agent {
         let registered: Vec<String> = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
         let lane = &self.lane.handle;
         let mut watches = vec![
-            tokio::spawn(inventory::watch(self.backend.clone(), registered.into_iter(), inventory::EVERY)),
+            tokio::spawn(inventory::watch(self.backend.clone(), registered.into_iter(), inventory::RESCAN_INTERVAL)),
             tokio::spawn(self.driver.clone().watch(self.gpu_signal.clone())),
             tokio::spawn(self.conditions.clone().watch(
                 self.backend.clone(),
@@ -358,22 +358,22 @@ impl Agent {
 }
 
 /// What only the agent's threads need.
-struct Work {
+struct WorkerResources {
     fence: Fence,
     attempts: Attempts,
-    inputs: Inputs,
-    cpus: Cpus,
+    inputs: StdinPipes,
+    cpus: CpuAllocator,
     boot: String,
     /// The machine's, in a secure cluster.
     key: Option<Arc<Key>>,
     containment: Containment,
-    enforced: Enforced,
+    enforced: CgroupSupport,
     numa_of_gpu: BTreeMap<String, usize>,
     rocr: BTreeMap<String, String>,
     devices: Devices,
     /// Attempts whose end the leader has acknowledged.
     settled: Vec<u64>,
-    queue: blocking::Receiver<Order>,
+    queue: blocking::Receiver<LauncherRequest>,
 }
 
 /// Refuses to show the output of jobs to all users of a network, unless that is meant.
@@ -390,51 +390,51 @@ fn check_exposure(options: &Options) -> Result<(), Error> {
 }
 
 /// What the agent's directory holds.
-struct Directory {
+struct DataDir {
     identity: Identity,
     joined: Joined,
     /// To a secure cluster.
-    admission: Option<Admission>,
+    admission: Option<Enrollment>,
     boot: String,
     fence: Fence,
     /// The state in which the fence file was found.
-    found: Found,
+    found: FenceStatus,
     attempts: Attempts,
 }
 
-impl Directory {
+impl DataDir {
     /// Refuses a directory that another agent uses, or whose jobs this one can't see.
-    async fn open(options: &Options, is_open: bool, files: &Files) -> Result<Self, Error> {
+    async fn open(options: &Options, is_open: bool, files: &IoWatchdog) -> Result<Self, Error> {
         let opening = files.begin("opening the agent's directory", &options.dir);
         let identity = Identity::open(&options.dir)?;
         let joined = identity.membership.joined();
         identity.membership.check_cluster(&options.cluster)?;
         drop(opening);
-        let admission = admission::of(options).await?;
+        let admission = admission::load_or_enroll(options).await?;
         if admission.is_none() && !is_open {
             return Err(Error::Uninvited);
         }
         let boot = hex::encode(&identity.boot);
-        if let Some(other) = writer::other(&identity.dir, &boot).await {
+        if let Some(other) = writer::find_other_owner(&identity.dir, &boot).await {
             return Err(Error::Shared(other.to_string()));
         }
         let opening = files.begin("opening the fence file", &identity.dir);
         let (mut fence, found) = Fence::open(&identity.dir, &boot, identity.fresh).map_err(Error::io("fence file"))?;
-        let found = if identity.is_put_back { Found::Damaged } else { found };
+        let found = if identity.is_put_back { FenceStatus::Damaged } else { found };
         let attempts = Attempts::open(&identity.dir).map_err(Error::io("attempts' directory"))?;
         if let Err(error) = journals::restore(&attempts, &fence.content) {
             tracing::error!(%error, "the exit journals of release 0.2.0 could not be replayed: tasks that ended just before a power cut may count as lost");
         }
         let alive = options.shim.first().map(|shim| alive_in(&identity.dir, Path::new(shim))).unwrap_or_default();
         let found =
-            catch_up(&mut fence, found, &attempts, alive).map_err(Error::io(attempts.root().display().to_string()))?;
+            repair_fence(&mut fence, found, &attempts, alive).map_err(Error::io(attempts.root().display().to_string()))?;
         drop(opening);
-        if let Some(Admission { tls, former, .. }) = &admission
+        if let Some(Enrollment { tls, former, .. }) = &admission
             && let Err(error) = attempts.name_ca(tls.ca(), former)
         {
             tracing::warn!(%error, "ares in jobs that began before the cluster's CA changed does not find the new one");
         }
-        if let Some(jobs) = unseen::jobs(&attempts, &fence.content.live, &boot, unseen::PATIENCE).await {
+        if let Some(jobs) = unseen::jobs(&attempts, &fence.content.live, &boot, unseen::LOCK_RELEASE_TIMEOUT).await {
             return Err(Error::Unseen(jobs));
         }
         Ok(Self { identity, joined, admission, boot, fence, found, attempts })
@@ -442,18 +442,18 @@ impl Directory {
 }
 
 /// What the machine has, and how jobs run on it.
-struct Equipment {
+struct NodeSetup {
     name: String,
     hardware: Hardware,
     devices: Devices,
     backend: Arc<dyn GpuBackend>,
     accounts: Accounts,
-    no_jobs: Option<rights::NoJobs>,
+    no_jobs: Option<rights::JobsDisabled>,
     containment: Containment,
-    enforced: Enforced,
+    enforced: CgroupSupport,
 }
 
-impl Equipment {
+impl NodeSetup {
     /// `is_busy`: the cluster may not know the end of every job here.
     async fn look(options: &Options, identity: &Identity, is_busy: bool) -> Result<Self, Error> {
         let (name, note) = name_of(identity.membership.name(), options.name.as_deref(), &host_name(), is_busy);
@@ -466,7 +466,7 @@ impl Equipment {
         for note in hardware.notes.iter().chain(&missing) {
             tracing::warn!("{note}");
         }
-        let (accounts, no_jobs) = rights::of_jobs(options, &name)?;
+        let (accounts, no_jobs) = rights::job_accounts(options, &name)?;
         if let Some(no_jobs) = &no_jobs {
             tracing::warn!("{}", no_jobs.why);
         }
@@ -474,14 +474,14 @@ impl Equipment {
         let base = base_v2(&of_groups);
         let containment = rights::containment(options, base.as_deref(), &of_groups)?;
         say_containment(&containment);
-        let mut enforced = Enforced::find(&of_groups, base, &hardware, !devices.facts().is_empty());
+        let mut enforced = CgroupSupport::probe(&of_groups, base, &hardware, !devices.facts().is_empty());
         enforced.limits_shares = options.limit_memory;
         Ok(Self { name, hardware, devices, backend, accounts, no_jobs, containment, enforced })
     }
 
     /// What the agent registers. `port`: where it serves logs.
     fn facts(&self, options: &Options, identity: &Identity, port: u16) -> v1::MachineFacts {
-        let (host, hardware) = (host_of(options), &self.hardware);
+        let (host, hardware) = (advertised_host(options), &self.hardware);
         v1::MachineFacts {
             name: self.name.clone(),
             address: environment::join(&host, u32::from(port)),
@@ -494,9 +494,9 @@ impl Equipment {
             cores_by_numa: hardware.cores_by_numa.clone(),
             mem_mib: hardware.mem_mib,
             simulated: hardware.simulated,
-            kill: self.containment.word().to_owned(),
+            kill: self.containment.as_str().to_owned(),
             labels: options.labels.clone().into_iter().collect(),
-            enforced: self.enforced.words().collect(),
+            enforced: self.enforced.mechanisms().collect(),
             devices: self.devices.facts(),
             linked_devices: self.devices.linked(),
         }
@@ -505,7 +505,7 @@ impl Equipment {
     /// The kind of the PID namespaces that hold ranks together, if such do.
     fn namespace(&self) -> Option<&'static str> {
         match self.containment {
-            Containment::PidNamespace { user_namespace } => Some(rights::kind_of(user_namespace)),
+            Containment::PidNamespace { user_namespace } => Some(rights::probe_argument(user_namespace)),
             _ => None,
         }
     }
@@ -521,8 +521,8 @@ fn containers_of(
 ) -> containers::Setup {
     let is_root = geteuid().is_root();
     containers::Setup {
-        programs: if is_root || namespace.is_some() { options.containers } else { Programs::None },
-        site: containers::Site {
+        programs: if is_root || namespace.is_some() { options.containers } else { RuntimeChoice::None },
+        site: containers::RuntimeContext {
             dir: containers::dir_of(&identity.dir),
             id: hex::encode(&identity.machine),
             is_root,
@@ -538,9 +538,9 @@ fn containers_of(
 
 /// Takes over the attempts of the agent before, and returns those whose end the leader has acknowledged.
 fn take_over(
-    site: &Site,
+    site: &ReattachContext,
     fence: &mut Fence,
-    cpus: &mut Cpus,
+    cpus: &mut CpuAllocator,
     core: &mut Core,
     events: &mpsc::UnboundedSender<Event>,
     lane: &Handle,
@@ -551,7 +551,7 @@ fn take_over(
         tracing::info!(running = sum.running, all = sum.all, "attempts found");
     }
     for (token, live) in sum.left_alone {
-        look_again(site.clone(), token, live, events.clone());
+        retry_until_resolved(site.clone(), token, live, events.clone());
     }
     Ok(sum.settled)
 }
@@ -559,9 +559,9 @@ fn take_over(
 /// The attempts of this boot that began without a PID namespace, and whose end the leader does not have.
 fn weakly_held(attempts: &Attempts, fence: &Fence, boot: &str) -> BTreeMap<u64, &'static str> {
     let of = |token: &u64| {
-        let kept = attempts.kept(*token).ok().filter(|kept| kept.boot == boot)?;
+        let kept = attempts.read_record(*token).ok().filter(|kept| kept.boot == boot)?;
         let is_certain = matches!(kept.containment, Containment::PidNamespace { .. });
-        (!is_certain).then(|| (*token, kept.containment.word()))
+        (!is_certain).then(|| (*token, kept.containment.as_str()))
     };
     fence.content.live.keys().filter_map(of).collect()
 }
@@ -573,16 +573,16 @@ fn follow_cluster(
     identity: &Identity,
     known: &str,
     tls: Option<Tls>,
-    launcher: &blocking::Sender<Order>,
+    launcher: &blocking::Sender<LauncherRequest>,
 ) -> Result<Client, Error> {
     let asked = if options.cluster.is_empty() { known } else { &options.cluster };
     let caller = Caller::new(asked, options.join_token.expose()).map_err(Error::Refused)?.trusting(tls);
     let launcher = launcher.clone();
     let keep = Box::new(move |members: &proto::Members| {
-        let _ = launcher.send(Order::Replicas(members.clone()));
+        let _ = launcher.send(LauncherRequest::Replicas(members.clone()));
     });
     let client = Client::following(options.servers.clone(), caller, identity.membership.replicas(), keep);
-    Ok(client.with_patience(PATIENCE))
+    Ok(client.with_patience(RPC_TIMEOUTS))
 }
 
 fn in_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> Result<(), Error> {
@@ -592,7 +592,7 @@ fn in_thread(name: &'static str, work: impl FnOnce() + Send + 'static) -> Result
 async fn serve_logs(
     options: &Options,
     identity: &Identity,
-    (inputs, attempts, needs, meter): (Inputs, Attempts, Needs, Meter),
+    (inputs, attempts, needs, meter): (StdinPipes, Attempts, Preflight, UsageMeter),
     cluster: Arc<Mutex<String>>,
     lane: &Handle,
     tls: Option<Tls>,
@@ -611,8 +611,8 @@ async fn serve_logs(
         left_running: Vec::new(),
     };
     let time = ClusterTime::default();
-    let readers = Readers { tls: tls.clone(), time: time.clone() };
-    let logs = Logs { attempts, inputs, cluster: Box::new(cluster), identity, readers, needs, meter };
+    let readers = Authorizer { tls: tls.clone(), time: time.clone() };
+    let logs = NodeService { attempts, inputs, cluster: Box::new(cluster), identity, readers, needs, meter };
     logs::serve(logs, listener, lane, tls, options.allowed_accounts.clone());
     Ok((address, time))
 }

@@ -8,15 +8,15 @@ use std::time::Instant;
 use super::Agent;
 use crate::agent::attempts::Attempts;
 use crate::agent::core::{Event, Launch};
-use crate::agent::launcher::Order;
-use crate::agent::missing::Lack;
-use crate::agent::part::Rank;
-use crate::agent::turnover::Over;
+use crate::agent::launcher::LauncherRequest;
+use crate::agent::missing::UnmetRequirement;
+use crate::agent::part::RankState;
+use crate::agent::turnover::FinishedAttempt;
 use crate::agent::{Error, environment, meeting};
 use crate::shim::record::Outcome;
 
 /// An attempt that was held up.
-pub struct HeldUp {
+pub struct DelayedLaunch {
     /// (generation, index) of the desired set that asks for it.
     set: (u32, u64),
     launch: Launch,
@@ -27,7 +27,7 @@ pub struct HeldUp {
 enum Refusal {
     /// It is not ready.
     Unready(String),
-    Lacks(Lack),
+    Lacks(UnmetRequirement),
 }
 
 impl Agent {
@@ -49,37 +49,37 @@ impl Agent {
                 let refusal = match lacks {
                     Some(lack) => Some(Refusal::Lacks(lack)),
                     None if waits => {
-                        let admitted = turnover.admit(&launch.lease, &launch.body.user).await;
+                        let admitted = turnover.run_prolog(&launch.lease, &launch.body.user).await;
                         admitted.err().map(Refusal::Unready)
                     }
                     None => None,
                 };
-                let _ = told.send(HeldUp { set, launch, refusal });
+                let _ = told.send(DelayedLaunch { set, launch, refusal });
             });
         }
         // Their launches are ordered by this same thread, and so come later.
-        let _ = self.orders.send(Order::Expect { set, leases });
+        let _ = self.orders.send(LauncherRequest::Expect { set, leases });
     }
 
     fn order(&self, set: (u32, u64), launches: Vec<Launch>) -> Result<(), Error> {
-        match self.orders.send(Order::Launch { set, launches }) {
-            Err(blocking::SendError(Order::Launch { launches, .. })) => Err(Error::Launcher(launches.len())),
+        match self.orders.send(LauncherRequest::Launch { set, launches }) {
+            Err(blocking::SendError(LauncherRequest::Launch { launches, .. })) => Err(Error::Launcher(launches.len())),
             _ => Ok(()),
         }
     }
 
     /// The machine is ready for an attempt that was held up, or can't take it.
-    pub(super) fn admitted(&self, held_up: HeldUp) -> Result<Option<Event>, Error> {
-        let HeldUp { set, launch, refusal } = held_up;
+    pub(super) fn admitted(&self, held_up: DelayedLaunch) -> Result<Option<Event>, Error> {
+        let DelayedLaunch { set, launch, refusal } = held_up;
         let (token, ranks) = (launch.lease.token, launch.lease.ranks as usize);
-        let outcome = match (refusal, self.core.held_up(token)) {
+        let outcome = match (refusal, self.core.delayed_launch_deadline(token)) {
             (Some(Refusal::Lacks(lack)), _) => return Ok(Some(Event::Lacks { token, lack })),
             (Some(Refusal::Unready(why)), _) => Outcome::LaunchFailed { node_fault: true, in_vain: false, why },
             (None, Some(deadline)) => return self.order(set, vec![Launch { deadline, ..launch }]).map(|()| None),
             // It was to end meanwhile.
             (None, None) => Outcome::NeverStarted,
         };
-        Ok(Some(Event::Launched { token, port: 0, ranks: vec![Rank::Ended(outcome); ranks] }))
+        Ok(Some(Event::Launched { token, port: 0, ranks: vec![RankState::Ended(outcome); ranks] }))
     }
 
     /// Lets the ranks of a gang start, once the other machines have reached that of rank 0.
@@ -91,10 +91,10 @@ impl Agent {
         self.lane.handle.spawn(async move {
             if is_first {
                 if let Some(port) = port {
-                    meeting::receive(port, nodes.saturating_sub(1)).await;
+                    meeting::accept_peers(port, nodes.saturating_sub(1)).await;
                 }
             } else {
-                let reached = meeting::reach(&address, waits).await;
+                let reached = meeting::connect_to_master(&address, waits).await;
                 unreached.note(reached.clone().err());
                 if let Err(why) = reached {
                     tracing::warn!(token, "the machine of rank 0 can't be reached {why}");
@@ -107,28 +107,28 @@ impl Agent {
     }
 
     /// Begins what follows attempts that ended while no agent ran, or whose checks the agent before has not seen pass.
-    pub(super) fn follow_earlier(&self, attempts: &Attempts) {
+    pub(super) fn resume_epilogs(&self, attempts: &Attempts) {
         for token in attempts.tokens().unwrap_or_default() {
             let over = match self.core.part(token) {
                 Some(part) if part.is_alive() || !part.has_run() => None,
                 Some(part) => Some((part.job_id, part.gpus.clone())),
                 None if !self.turnover.is_unchecked(token) => None,
-                None => attempts.kept(token).ok().map(|kept| (kept.live.job_id, kept.live.gpus)),
+                None => attempts.read_record(token).ok().map(|kept| (kept.live.job_id, kept.live.gpus)),
             };
             if let Some((job_id, gpus)) = over.filter(|(_, gpus)| !gpus.iter().any(|gpu| self.core.uses(gpu))) {
-                self.turnover.follow(Over { token, job_id, gpus, succeeded: None }, Vec::new, &self.lane.handle);
+                self.turnover.start_epilog(FinishedAttempt { token, job_id, gpus, succeeded: None }, Vec::new, &self.lane.handle);
             }
         }
     }
 
     /// Begins what follows the end of an attempt, if it has ended.
-    pub(super) fn follow(&self, token: u64) {
+    pub(super) fn start_epilog(&self, token: u64) {
         let Some(part) = self.core.part(token).filter(|part| !part.is_alive() && part.has_run()) else { return };
-        let over = Over { token, job_id: part.job_id, gpus: part.gpus.clone(), succeeded: part.succeeded() };
+        let over = FinishedAttempt { token, job_id: part.job_id, gpus: part.gpus.clone(), succeeded: part.succeeded() };
         let idle = || {
             let all = self.facts.gpus.iter().map(|gpu| gpu.uuid.clone());
             all.filter(|gpu| !self.core.uses(gpu)).collect()
         };
-        self.turnover.follow(over, idle, &self.lane.handle);
+        self.turnover.start_epilog(over, idle, &self.lane.handle);
     }
 }

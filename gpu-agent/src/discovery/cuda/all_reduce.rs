@@ -4,8 +4,8 @@
 use std::ffi::{CStr, c_uint, c_void};
 use std::ptr::null_mut;
 
-use super::{Buffer, Cuda, Handle, Opened, Trouble};
-use crate::discovery::backend::Failed;
+use super::{Buffer, Cuda, Handle, GpuContext, TestError};
+use crate::discovery::backend::TestFailure;
 
 const PROGRAM: &str = concat!(include_str!("add.ptx"), "\0");
 const KERNEL: &CStr = c"add_words";
@@ -16,15 +16,15 @@ const CHUNK_BYTES: usize = 4 * (BLOCKS * THREADS) as usize;
 
 /// A GPU of the ring.
 struct Member<'a> {
-    opened: &'a Opened,
+    opened: &'a GpuContext,
     kernel: Handle,
     chunks: Vec<Buffer<'a>>,
     inbox: Buffer<'a>,
 }
 
 /// Returns the first GPU on which it goes wrong. It is left out if a GPU's memory is taken, or the driver compiles no kernel.
-pub(super) fn run(cuda: &Cuda<'_>, gpus: &[(&String, Opened)]) -> Option<Failed> {
-    let (at, Trouble::Fault(why)) = around(cuda, gpus).err()? else { return None };
+pub(super) fn run(cuda: &Cuda<'_>, gpus: &[(&String, GpuContext)]) -> Option<TestFailure> {
+    let (at, TestError::Fault(why)) = around(cuda, gpus).err()? else { return None };
     Some((gpus[at].0.clone(), format!("an all-reduce went wrong on it: {why}")))
 }
 
@@ -39,11 +39,11 @@ fn sum(chunk: usize, gpus: usize, size: usize) -> u32 {
 }
 
 /// An error has the place of its GPU.
-fn around(cuda: &Cuda<'_>, gpus: &[(&String, Opened)]) -> Result<(), (usize, Trouble)> {
+fn around(cuda: &Cuda<'_>, gpus: &[(&String, GpuContext)]) -> Result<(), (usize, TestError)> {
     let size = gpus.len();
     let mut ring = Vec::new();
     for (at, (_, opened)) in gpus.iter().enumerate() {
-        let Some(member) = Member::of(cuda, opened, at, size).map_err(|trouble| (at, trouble))? else { return Ok(()) };
+        let Some(member) = Member::new(cuda, opened, at, size).map_err(|trouble| (at, trouble))? else { return Ok(()) };
         ring.push(member);
     }
     for (step, from) in (0..2 * (size - 1)).flat_map(|step| (0..size).map(move |from| (step, from))) {
@@ -61,7 +61,7 @@ fn around(cuda: &Cuda<'_>, gpus: &[(&String, Opened)]) -> Result<(), (usize, Tro
 
 impl<'a> Member<'a> {
     /// `None`: the driver can't compile the kernel, which tells nothing of the GPU.
-    fn of(cuda: &'a Cuda<'a>, opened: &'a Opened, at: usize, size: usize) -> Result<Option<Self>, Trouble> {
+    fn new(cuda: &'a Cuda<'a>, opened: &'a GpuContext, at: usize, size: usize) -> Result<Option<Self>, TestError> {
         cuda.enter(opened)?;
         let (mut module, mut kernel) = (null_mut(), null_mut());
         // SAFETY: both texts end with a zero, and each call writes one handle. The module ends with the process.
@@ -79,7 +79,7 @@ impl<'a> Member<'a> {
     }
 
     /// Adds the other's chunk to its own, or takes it in place of that.
-    fn take(&self, cuda: &Cuda<'_>, from: &Self, chunk: usize, adds: bool) -> Result<(), Trouble> {
+    fn take(&self, cuda: &Cuda<'_>, from: &Self, chunk: usize, adds: bool) -> Result<(), TestError> {
         cuda.enter(self.opened)?;
         let (mut own, mut inbox) = (self.chunks[chunk].at, self.inbox.at);
         let (target, source) = (if adds { inbox } else { own }, from.chunks[chunk].at);

@@ -11,19 +11,19 @@ use super::tail::Affinity;
 use crate::discovery::cpulist::CpuList;
 
 /// NVLinks of the largest GPU. An island whose members would need more links than this goes through a switch.
-const MOST_LINKS_OF_A_GPU: u32 = 18;
+const MAX_LINKS_PER_GPU: u32 = 18;
 
 /// A JSON object whose keys keep the order of the matrix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keyed<V>(pub Vec<(String, V)>);
+pub struct OrderedMap<V>(pub Vec<(String, V)>);
 
-impl<V> Keyed<V> {
+impl<V> OrderedMap<V> {
     pub fn get(&self, key: &str) -> Option<&V> {
         self.0.iter().find(|(known, _)| known == key).map(|(_, value)| value)
     }
 }
 
-impl<V: Serialize> Serialize for Keyed<V> {
+impl<V: Serialize> Serialize for OrderedMap<V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(Some(self.0.len()))?;
         for (key, value) in &self.0 {
@@ -65,8 +65,8 @@ pub struct Facts {
     /// Columns whose row is missing. Their classes come from the other rows; a pair of two such columns is `null`.
     pub rows_missing: Vec<String>,
     pub gpu_classes: Vec<Vec<Option<Class>>>,
-    pub gpu_nic_classes: Keyed<Keyed<Option<Class>>>,
-    pub nearest_nic: Keyed<Nearest>,
+    pub gpu_nic_classes: OrderedMap<OrderedMap<Option<Class>>>,
+    pub nearest_nic: OrderedMap<Nearest>,
     /// First index, second (greater) index, links.
     pub nvlink_pairs: Vec<(usize, usize, u32)>,
     /// Groups of GPUs that the pairs above connect.
@@ -75,10 +75,10 @@ pub struct Facts {
     /// a GPU has.
     pub nvswitch: bool,
     /// The printed text. Empty = the column exists but is empty; `null` = no such column, or `N/A`.
-    pub cpu_affinity: Keyed<Option<String>>,
-    pub cpu_affinity_count: Keyed<usize>,
+    pub cpu_affinity: OrderedMap<Option<String>>,
+    pub cpu_affinity_count: OrderedMap<usize>,
     /// Like `cpu_affinity`; may be a range.
-    pub numa_affinity: Keyed<Option<String>>,
+    pub numa_affinity: OrderedMap<Option<String>>,
     /// Node ids, not indexes.
     pub numa_nodes: Vec<u32>,
     /// GPUs that share a NUMA node. Without that column, GPUs with the same CPU list. If that is missing too, or is the
@@ -108,7 +108,7 @@ pub(super) fn collect(header: &Header, rows: &[Row<'_>], names: &Names) -> Facts
     let numa: Vec<Option<String>> = gpus.iter().map(|gpu| table.affinity(*gpu, |affinity| &affinity.numa)).collect();
     let name = |index: usize| header.devices[gpus[index]].clone();
     let keyed =
-        |values: &[Option<String>]| Keyed(values.iter().enumerate().map(|(i, v)| (name(i), v.clone())).collect());
+        |values: &[Option<String>]| OrderedMap(values.iter().enumerate().map(|(i, v)| (name(i), v.clone())).collect());
     let domains = domains(&gpu_classes, &sets(&numa), &sets(&cpu));
 
     Facts {
@@ -118,7 +118,7 @@ pub(super) fn collect(header: &Header, rows: &[Row<'_>], names: &Names) -> Facts
         nearest_nic: nearest(&gpu_nic_classes),
         nvswitch: nvlink_islands.iter().any(|island| is_switched(island, &gpu_classes)),
         cpu_affinity: keyed(&cpu),
-        cpu_affinity_count: Keyed(sets(&cpu).iter().enumerate().map(|(i, set)| (name(i), set.count())).collect()),
+        cpu_affinity_count: OrderedMap(sets(&cpu).iter().enumerate().map(|(i, set)| (name(i), set.count())).collect()),
         numa_affinity: keyed(&numa),
         numa_nodes: sets(&numa).iter().fold(CpuList::default(), |all, set| all.union(set)).ids().collect(),
         locality_domains: domains.into_iter().map(|domain| domain.into_iter().map(name).collect()).collect(),
@@ -162,17 +162,17 @@ impl Table<'_> {
         self.row(device).and_then(|row| of(&row.affinity).clone())
     }
 
-    fn nic_classes(&self, gpus: &[usize], nics: &[NicColumn]) -> Keyed<Keyed<Option<Class>>> {
+    fn nic_classes(&self, gpus: &[usize], nics: &[NicColumn]) -> OrderedMap<OrderedMap<Option<Class>>> {
         if nics.is_empty() {
-            return Keyed(Vec::new());
+            return OrderedMap(Vec::new());
         }
         let devices = &self.header.devices;
         let column = |nic: &NicColumn| devices.iter().position(|device| *device == nic.column);
         let of_gpu = |gpu: usize| {
             let class = |nic: &NicColumn| column(nic).and_then(|nic| self.class(gpu, nic));
-            Keyed(nics.iter().map(|nic| (nic.name().to_owned(), class(nic))).collect())
+            OrderedMap(nics.iter().map(|nic| (nic.name().to_owned(), class(nic))).collect())
         };
-        Keyed(gpus.iter().map(|gpu| (devices[*gpu].clone(), of_gpu(*gpu))).collect())
+        OrderedMap(gpus.iter().map(|gpu| (devices[*gpu].clone(), of_gpu(*gpu))).collect())
     }
 }
 
@@ -185,13 +185,13 @@ fn nic_columns(header: &Header, names: &Names) -> Vec<NicColumn> {
     nics.map(|column| NicColumn { column: column.clone(), device: device(column) }).collect()
 }
 
-fn nearest(classes: &Keyed<Keyed<Option<Class>>>) -> Keyed<Nearest> {
-    let of_gpu = |nics: &Keyed<Option<Class>>| {
+fn nearest(classes: &OrderedMap<OrderedMap<Option<Class>>>) -> OrderedMap<Nearest> {
+    let of_gpu = |nics: &OrderedMap<Option<Class>>| {
         let class = nics.0.iter().filter_map(|(_, class)| *class).min_by_key(|class| distance(*class))?;
         let near = nics.0.iter().filter(|(_, other)| *other == Some(class)).map(|(name, _)| name.clone());
         Some(Nearest { class, nics: near.collect() })
     };
-    Keyed(classes.0.iter().filter_map(|(gpu, nics)| Some((gpu.clone(), of_gpu(nics)?))).collect())
+    OrderedMap(classes.0.iter().filter_map(|(gpu, nics)| Some((gpu.clone(), of_gpu(nics)?))).collect())
 }
 
 fn distance(class: Class) -> u32 {
@@ -237,7 +237,7 @@ pub(crate) fn components(count: usize, joined: impl Fn(usize, usize) -> bool) ->
 fn is_switched(island: &[usize], classes: &[Vec<Option<Class>>]) -> bool {
     let first = links(classes, island[0], island[1]);
     let uniform = island.iter().all(|a| island.iter().all(|b| a == b || links(classes, *a, *b) == first));
-    uniform && u64::from(first) * (island.len() as u64 - 1) > u64::from(MOST_LINKS_OF_A_GPU)
+    uniform && u64::from(first) * (island.len() as u64 - 1) > u64::from(MAX_LINKS_PER_GPU)
 }
 
 fn sets(texts: &[Option<String>]) -> Vec<CpuList> {

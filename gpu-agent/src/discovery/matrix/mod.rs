@@ -21,7 +21,7 @@ mod text;
 use std::path::Path;
 
 pub use cell::Class;
-pub use facts::{Facts, Keyed, Nearest, NicColumn};
+pub use facts::{Facts, OrderedMap, Nearest, NicColumn};
 pub use text::MatrixError;
 
 /// Size limit in bytes; a larger file is no matrix of one machine.

@@ -7,7 +7,7 @@ use nvml_wrapper::enum_wrappers::device::{P2pCapabilitiesIndex, P2pStatus, Topol
 use nvml_wrapper::error::{NvmlError, nvml_sym, nvml_try};
 use nvml_wrapper::{Device, Nvml};
 
-use super::{Found, devices};
+use super::{SlottedDevice, devices};
 use crate::discovery::machine::{PcieClass, Topology, renumber};
 use crate::discovery::slots::Slots;
 use crate::discovery::{host, pci, typical};
@@ -63,7 +63,7 @@ fn pcie_mbps(device: &Device<'_>) -> u32 {
 /// PIX.
 fn pcie_classes(
     nvml: &Nvml,
-    devices: &[Found<'_>],
+    devices: &[SlottedDevice<'_>],
     tree: &[Option<pci::Device>],
     root: &Path,
 ) -> Result<Vec<Vec<PcieClass>>, NvmlError> {
@@ -100,8 +100,8 @@ fn class_of(level: TopologyLevel) -> PcieClass {
 
 /// Whether all pairs without an NVLink can reach each other's memory; if every pair has NVLinks, whether all pairs can.
 /// Slices never can.
-fn peer_access(devices: &[Found<'_>], nvlinks: &[Vec<u32>]) -> bool {
-    if devices.iter().any(Found::is_slice) {
+fn peer_access(devices: &[SlottedDevice<'_>], nvlinks: &[Vec<u32>]) -> bool {
+    if devices.iter().any(SlottedDevice::is_slice) {
         return false;
     }
     let ok = |a: usize, b: usize| {

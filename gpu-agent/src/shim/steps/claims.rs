@@ -9,16 +9,16 @@ use std::path::Path;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::lock::Lock;
+use crate::lock::FileLock;
 
 /// Held while a step chooses, so that two steps never take a part each of what both need.
-const CHOICE: &str = "gpus";
+const SELECTION_LOCK: &str = "gpus";
 
 #[derive(Debug, Default)]
 pub struct Claim {
     /// As the rank's own list has them.
     pub gpus: Vec<String>,
-    _locks: Vec<Lock>,
+    _locks: Vec<FileLock>,
 }
 
 /// `None` = too few are free now. `gpus`: those of the rank.
@@ -26,14 +26,14 @@ pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<C
     if count == 0 {
         return Ok(Some(Claim::default()));
     }
-    let _choice = lock(attempt, CHOICE, FlockOperation::LockExclusive)?;
+    let _choice = lock(attempt, SELECTION_LOCK, FlockOperation::LockExclusive)?;
     let (mut names, mut locks) = (Vec::new(), Vec::new());
     for gpu in gpus {
         if names.len() == count {
             break;
         }
         // Older drivers name a slice by a path.
-        let name = format!("{CHOICE}.{}", gpu.replace('/', "_"));
+        let name = format!("{SELECTION_LOCK}.{}", gpu.replace('/', "_"));
         if let Some(lock) = lock(attempt, &name, FlockOperation::NonBlockingLockExclusive)? {
             names.push((*gpu).to_owned());
             locks.push(lock);
@@ -43,10 +43,10 @@ pub fn claim(attempt: &Path, gpus: &[&str], count: usize) -> io::Result<Option<C
 }
 
 /// `None` = another process has it.
-fn lock(attempt: &Path, name: &str, how: FlockOperation) -> io::Result<Option<Lock>> {
+fn lock(attempt: &Path, name: &str, how: FlockOperation) -> io::Result<Option<FileLock>> {
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(attempt.join(name))?;
     match flock(&file, how) {
-        Ok(()) => Ok(Some(Lock(file))),
+        Ok(()) => Ok(Some(FileLock(file))),
         Err(Errno::AGAIN) => Ok(None),
         Err(error) => Err(error.into()),
     }

@@ -17,23 +17,23 @@ use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::pipe::{PipeFlags, pipe_with};
 
 use super::claims::{Claim, claim};
-use super::ending::Ending;
-use super::session::{LAST_WORDS, SOON, Session};
-use super::{link, name_of, terminal};
+use super::ending::Termination;
+use super::session::{FLUSH_TIMEOUT, POLL_INTERVAL, Session};
+use super::{link, socket_name, terminal};
 use crate::discovery::amd;
 use crate::shim::inside::Container;
 use crate::shim::order::{take_stdin, take_stdout};
-use crate::shim::rank::{self, Answer, Ends, Failure, Starting};
+use crate::shim::rank::{self, ExecResult, ChildStdio, Failure, Starting};
 use crate::shim::reap::{Reaped, reap};
-use crate::shim::record::{Attached, Containment, Exit, Spec, User};
+use crate::shim::record::{Attachments, Containment, Exit, Spec, User};
 use crate::shim::{contain, output};
 
 /// How long what the command leaves behind may pass on its last output.
-const PASSES_ON: Duration = Duration::from_secs(2);
-const LONG: Duration = Duration::from_secs(3_600);
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long to wait for the agent's first words, and how often to look for GPUs.
-const FIRST_WORDS: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
-const GPUS_COME: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+const REQUEST_TIMEOUT: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
+const GPU_POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 const DEVICES: &str = "CUDA_VISIBLE_DEVICES";
 /// Among the variables of a step: the GPUs that it takes if they are free, by their places in the rank's list, such as `2,3`.
 pub const PREFERRED: &str = "ARES_PREFERRED_GPUS";
@@ -49,8 +49,8 @@ pub fn main(dir: &Path) -> io::Result<()> {
     order.read_to_end(&mut text)?;
     let spec: Spec = serde_json::from_slice(&text)?;
     let container = spec.inside.as_ref().map(|_| Container::lent()).transpose()?;
-    let _ = poll(&mut [PollFd::new(&caller, PollFlags::IN)], Some(&FIRST_WORDS));
-    let call = link::hear::<ToStep>(&caller)?.and_then(|first| first.call).unwrap_or_default();
+    let _ = poll(&mut [PollFd::new(&caller, PollFlags::IN)], Some(&REQUEST_TIMEOUT));
+    let call = link::try_receive::<ToStep>(&caller)?.and_then(|first| first.call).unwrap_or_default();
     let Some(step_call::What::Start(start)) = call.what else { return Ok(()) };
     match Step::prepare(dir, spec, &start, &caller) {
         Ok(Some(step)) => step.run(dir, caller, container.as_ref()),
@@ -62,13 +62,13 @@ pub fn main(dir: &Path) -> io::Result<()> {
 /// Tells the caller why there is no step.
 pub fn refuse(caller: &OwnedFd, failure: String) -> io::Result<()> {
     let end = Some(StepEnd { exit: None, failure });
-    link::tell(caller, &FromStep { number: 1, end, ..Default::default() }).map(drop)
+    link::try_send(caller, &FromStep { number: 1, end, ..Default::default() }).map(drop)
 }
 
 /// Waits until the GPUs are free that the step asks for. `None` = its caller has left meanwhile.
 fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::Result<Option<Claim>> {
     // Those of AMD have numbers in the other variable, which begin at 0 for each rank.
-    let listed = if spec.has_amd_gpus { amd::SELECTED } else { DEVICES };
+    let listed = if spec.has_amd_gpus { amd::VISIBLE_DEVICES } else { DEVICES };
     let devices = spec.env.iter().rev().find(|(name, _)| name == listed).map_or("", |(_, value)| value.as_str());
     let preferred = start.env.get(PREFERRED).map_or("", String::as_str);
     let preferred: Vec<usize> = preferred.split(',').filter_map(|place| place.parse().ok()).collect();
@@ -88,11 +88,11 @@ fn claimed(dir: &Path, spec: &Spec, start: &StepStart, caller: &OwnedFd) -> io::
             return Ok(Some(claim));
         }
         if !is_told {
-            is_told = link::tell(caller, &FromStep { waits: true, ..Default::default() })?;
+            is_told = link::try_send(caller, &FromStep { waits: true, ..Default::default() })?;
         }
         // A caller that waits has nothing to say but that it leaves.
         let mut fds = [PollFd::new(caller, PollFlags::IN)];
-        if poll(&mut fds, Some(&GPUS_COME)).is_ok_and(|ready| ready > 0) {
+        if poll(&mut fds, Some(&GPU_POLL_INTERVAL)).is_ok_and(|ready| ready > 0) {
             return Ok(None);
         }
     }
@@ -104,7 +104,7 @@ fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
     let named = start.env.iter().filter(|(name, _)| *name != PREFERRED);
     spec.env.extend(named.map(|(name, value)| (name.clone(), value.clone())));
     if !claim.gpus.is_empty() {
-        spec.env.extend(selecting(&claim.gpus, spec.has_amd_gpus));
+        spec.env.extend(gpu_variables(&claim.gpus, spec.has_amd_gpus));
     }
     match &mut spec.inside {
         _ if start.cwd.is_empty() => {}
@@ -113,12 +113,12 @@ fn ordered(mut spec: Spec, start: &StepStart, claim: &Claim) -> Spec {
         None => (spec.cwd, spec.own_cwd, spec.cwd_inode) = (start.cwd.clone().into(), false, 0),
     }
     // The rank's script, and the files that take its output, are its own.
-    Spec { tells: false, attached: Attached::default(), ..spec }
+    Spec { tells: false, attached: Attachments::default(), ..spec }
 }
 
 /// The variables by which a command sees these GPUs alone.
-pub fn selecting(gpus: &[String], are_amds: bool) -> Vec<(String, String)> {
-    let variables = if are_amds { amd::selecting(gpus).to_vec() } else { vec![(DEVICES, gpus.join(","))] };
+pub fn gpu_variables(gpus: &[String], are_amds: bool) -> Vec<(String, String)> {
+    let variables = if are_amds { amd::visibility_variables(gpus).to_vec() } else { vec![(DEVICES, gpus.join(","))] };
     variables.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
@@ -129,7 +129,7 @@ struct Step {
     signals: SignalFd,
     number: u32,
     session: Session,
-    ends: Ends,
+    ends: ChildStdio,
 }
 
 impl Step {
@@ -147,8 +147,8 @@ impl Step {
             Some(size) => {
                 let (ours, theirs) = terminal::open(spec.user.as_ref())?;
                 terminal::resize(&ours, size);
-                let ends = Ends { input: None, output: theirs, errors: None, is_terminal: true, files: None };
-                (Session::of_terminal(listener, number, ours)?, ends)
+                let ends = ChildStdio { input: None, output: theirs, errors: None, is_terminal: true, files: None };
+                (Session::from_terminal(listener, number, ours)?, ends)
             }
             None => pipes(listener, number, spec.user.as_ref())?,
         };
@@ -166,11 +166,11 @@ impl Step {
         drop(claim);
         session.end(end);
         let ended = Instant::now();
-        while !session.is_heard() && !session.is_deserted() && (!ends_with_job || ended.elapsed() < LAST_WORDS) {
-            session.turn(&[signals.as_fd()], if ends_with_job { SOON } else { LONG });
+        while !session.is_acknowledged() && !session.is_abandoned() && (!ends_with_job || ended.elapsed() < FLUSH_TIMEOUT) {
+            session.poll_once(&[signals.as_fd()], if ends_with_job { POLL_INTERVAL } else { IDLE_POLL_INTERVAL });
             ends_with_job |= is_told_to_end(&signals);
         }
-        fs::remove_file(dir.join(name_of(number)))
+        fs::remove_file(dir.join(socket_name(number)))
     }
 }
 
@@ -178,19 +178,19 @@ impl Step {
 fn listen(dir: &Path) -> io::Result<(u32, OwnedFd)> {
     let mut step = 1;
     loop {
-        match link::open(dir, &name_of(step)) {
+        match link::open(dir, &socket_name(step)) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => step += 1,
             listener => return Ok((step, listener?)),
         }
     }
 }
 
-fn pipes(listener: OwnedFd, step: u32, user: Option<&User>) -> io::Result<(Session, Ends)> {
+fn pipes(listener: OwnedFd, step: u32, user: Option<&User>) -> io::Result<(Session, ChildStdio)> {
     let ((output, to_output), (errors, to_errors)) = (output::pipe(user)?, output::pipe(user)?);
     let (input, to_input) = pipe_with(PipeFlags::CLOEXEC)?;
     fcntl_setfl(&to_input, OFlags::NONBLOCK)?;
-    let ends = Ends { input: Some(input), output: to_output, errors: Some(to_errors), is_terminal: false, files: None };
-    Ok((Session::of_pipes(listener, step, [output, errors], to_input), ends))
+    let ends = ChildStdio { input: Some(input), output: to_output, errors: Some(to_errors), is_terminal: false, files: None };
+    Ok((Session::from_pipes(listener, step, [output, errors], to_input), ends))
 }
 
 /// Whether the rank's shim has told this process to end its step. Other signals only wake it.
@@ -211,7 +211,7 @@ struct Running<'a> {
     /// Why it could not become its command.
     failure: Option<String>,
     exit: Option<(Exit, Instant)>,
-    ending: Option<Ending>,
+    ending: Option<Termination>,
 }
 
 impl<'a> Running<'a> {
@@ -231,7 +231,7 @@ impl<'a> Running<'a> {
             }
             let mut others = vec![self.signals.as_fd()];
             others.extend(self.starting.iter().map(AsFd::as_fd));
-            session.turn(&others, self.wait());
+            session.poll_once(&others, self.wait());
         }
         let exit = self.exit.map(|(exit, _)| v1::Exit { code: exit.code, signal: u32::from(exit.signal) });
         match self.failure {
@@ -242,16 +242,16 @@ impl<'a> Running<'a> {
 
     fn wait(&self) -> Duration {
         match &self.ending {
-            _ if self.exit.is_some() => SOON,
-            Some(ending) => ending.wait().max(SOON),
-            None => LONG,
+            _ if self.exit.is_some() => POLL_INTERVAL,
+            Some(ending) => ending.wait().max(POLL_INTERVAL),
+            None => IDLE_POLL_INTERVAL,
         }
     }
 
     fn go_on(&mut self, session: &mut Session, ends_with_job: bool) {
         self.look_at_start();
-        let mut is_to_end = ends_with_job || session.is_deserted();
-        for signal in session.asked() {
+        let mut is_to_end = ends_with_job || session.is_abandoned();
+        for signal in session.take_signals() {
             // The step is ended once, whether its caller or its job comes first, and the caller hears the rest.
             if signal == Signal::SIGTERM as u32 {
                 is_to_end = true;
@@ -262,10 +262,10 @@ impl<'a> Running<'a> {
             }
         }
         if is_to_end && self.ending.is_none() && self.exit.is_none() {
-            self.ending = Some(Ending::begin(self.command, Duration::from_millis(self.spec.grace_ms)));
+            self.ending = Some(Termination::begin(self.command, Duration::from_millis(self.spec.grace_ms)));
         }
-        let is_late = self.ending.as_mut().is_some_and(Ending::go_on);
-        let is_over = self.exit.is_some_and(|(_, ended)| session.is_drained() || ended.elapsed() >= PASSES_ON);
+        let is_late = self.ending.as_mut().is_some_and(Termination::advance);
+        let is_over = self.exit.is_some_and(|(_, ended)| session.is_drained() || ended.elapsed() >= OUTPUT_DRAIN_TIMEOUT);
         if is_late || is_over {
             // The command's number may be another process's once it has ended.
             contain::kill_all(&Containment::Weak, self.exit.is_none().then_some(self.command));
@@ -275,9 +275,9 @@ impl<'a> Running<'a> {
     fn look_at_start(&mut self) {
         let Some(starting) = &self.starting else { return };
         match starting.answer(self.spec) {
-            Answer::NotYet => return,
-            Answer::Runs => {}
-            Answer::Failed(failure) => self.failure = Some(failure.why),
+            ExecResult::NotYet => return,
+            ExecResult::Runs => {}
+            ExecResult::Failed(failure) => self.failure = Some(failure.why),
         }
         self.starting = None;
     }
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn a_step_selects_gpus_as_its_rank_does() {
         let of = |are_amds| {
-            let variables = selecting(&["GPU-b".into(), "GPU-d".into()], are_amds);
+            let variables = gpu_variables(&["GPU-b".into(), "GPU-d".into()], are_amds);
             variables.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
         };
         assert_eq!(of(false), "CUDA_VISIBLE_DEVICES=GPU-b,GPU-d");

@@ -14,9 +14,9 @@ use rustix::net::{
 };
 
 /// Most bytes of a packet: less than Linux lets a socket hold.
-pub const PACKET: usize = 128 << 10;
+pub const MAX_PACKET_BYTES: usize = 128 << 10;
 /// Callers that may wait to be let in.
-const WAITING: i32 = 64;
+const LISTEN_BACKLOG: i32 = 64;
 
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 
@@ -25,12 +25,12 @@ pub fn open(dir: &Path, name: &str) -> io::Result<OwnedFd> {
     let listener = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
     bind(&listener, &address(&File::open(dir)?, name)?)?;
     fs::set_permissions(dir.join(name), Permissions::from_mode(0o600))?;
-    listen(&listener, WAITING)?;
+    listen(&listener, LISTEN_BACKLOG)?;
     Ok(listener)
 }
 
 /// A way to the process that has opened this socket.
-pub fn reach(dir: &Path, name: &str) -> io::Result<OwnedFd> {
+pub fn connect_to(dir: &Path, name: &str) -> io::Result<OwnedFd> {
     let link = socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, FLAGS, None)?;
     connect(&link, &address(&File::open(dir)?, name)?)?;
     Ok(link)
@@ -42,12 +42,12 @@ fn address(dir: &File, name: &str) -> io::Result<SocketAddrUnix> {
 }
 
 /// The next caller that waits.
-pub fn let_in(listener: &OwnedFd) -> Option<OwnedFd> {
+pub fn accept_next(listener: &OwnedFd) -> Option<OwnedFd> {
     accept_with(listener, FLAGS).ok()
 }
 
 /// False = the other end takes no more for now.
-pub fn tell(link: impl AsFd, message: &impl Message) -> io::Result<bool> {
+pub fn try_send(link: impl AsFd, message: &impl Message) -> io::Result<bool> {
     match send(link, &message.encode_to_vec(), SendFlags::NOSIGNAL) {
         Ok(_) => Ok(true),
         Err(Errno::AGAIN | Errno::INTR) => Ok(false),
@@ -56,14 +56,14 @@ pub fn tell(link: impl AsFd, message: &impl Message) -> io::Result<bool> {
 }
 
 /// `None` = nothing has come yet. An error: the other end is gone.
-pub fn hear<T: Message + Default>(link: impl AsFd) -> io::Result<Option<T>> {
-    let mut packet = vec![0; PACKET];
+pub fn try_receive<T: Message + Default>(link: impl AsFd) -> io::Result<Option<T>> {
+    let mut packet = vec![0; MAX_PACKET_BYTES];
     match recv(&link, &mut packet[..], RecvFlags::empty()) {
         Ok((0, _)) => Err(io::ErrorKind::UnexpectedEof.into()),
         Ok((length, _)) => T::decode(&packet[..length]).map(Some).map_err(io::Error::other),
         Err(Errno::AGAIN | Errno::INTR) => Ok(None),
         // The other end has left packets unread. Linux tells that once, ahead of what that end has said.
-        Err(Errno::CONNRESET) => hear(link),
+        Err(Errno::CONNRESET) => try_receive(link),
         Err(error) => Err(error.into()),
     }
 }
@@ -79,32 +79,32 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let dir = root.path().join("d".repeat(150));
         fs::create_dir(&dir).unwrap();
-        assert_eq!(reach(&dir, "listener").unwrap_err().kind(), io::ErrorKind::NotFound);
+        assert_eq!(connect_to(&dir, "listener").unwrap_err().kind(), io::ErrorKind::NotFound);
         let listener = open(&dir, "listener").unwrap();
-        assert!(let_in(&listener).is_none());
-        let near = reach(&dir, "listener").unwrap();
-        let far = let_in(&listener).unwrap();
-        assert!(hear::<ToStep>(&far).unwrap().is_none());
-        let large = ToStep { input: vec![7; PACKET - 100].into(), ..Default::default() };
+        assert!(accept_next(&listener).is_none());
+        let near = connect_to(&dir, "listener").unwrap();
+        let far = accept_next(&listener).unwrap();
+        assert!(try_receive::<ToStep>(&far).unwrap().is_none());
+        let large = ToStep { input: vec![7; MAX_PACKET_BYTES - 100].into(), ..Default::default() };
         let small = ToStep { seen: 3, ..Default::default() };
-        assert!(tell(&near, &large).unwrap() && tell(&near, &small).unwrap());
-        assert_eq!(hear(&far).unwrap(), Some(large));
-        assert_eq!(hear(&far).unwrap(), Some(small));
+        assert!(try_send(&near, &large).unwrap() && try_send(&near, &small).unwrap());
+        assert_eq!(try_receive(&far).unwrap(), Some(large));
+        assert_eq!(try_receive(&far).unwrap(), Some(small));
         let piece = FromStep { output: vec![7; 32 << 10].into(), ..Default::default() };
-        while tell(&far, &piece).unwrap() {}
+        while try_send(&far, &piece).unwrap() {}
         drop((far, listener));
-        while hear::<FromStep>(&near).is_ok() {}
-        assert_eq!(reach(&dir, "listener").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        while try_receive::<FromStep>(&near).is_ok() {}
+        assert_eq!(connect_to(&dir, "listener").unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[test]
     fn the_last_message_of_an_end_that_has_not_listened_arrives() {
         let dir = tempfile::tempdir().unwrap();
         let listener = open(dir.path(), "listener").unwrap();
-        let (near, far) = (reach(dir.path(), "listener").unwrap(), let_in(&listener).unwrap());
+        let (near, far) = (connect_to(dir.path(), "listener").unwrap(), accept_next(&listener).unwrap());
         let last = FromStep { number: 1, ..Default::default() };
-        assert!(tell(&near, &ToStep { seen: 3, ..Default::default() }).unwrap() && tell(&far, &last).unwrap());
+        assert!(try_send(&near, &ToStep { seen: 3, ..Default::default() }).unwrap() && try_send(&far, &last).unwrap());
         drop(far);
-        assert_eq!(hear(&near).unwrap(), Some(last));
+        assert_eq!(try_receive(&near).unwrap(), Some(last));
     }
 }

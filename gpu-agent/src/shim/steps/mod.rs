@@ -26,14 +26,14 @@ use super::inside::Container;
 use super::record::Spec;
 
 /// Argument of a keeper, before the rank's directory.
-pub const STEP: &str = "--step";
+pub const STEP_FLAG: &str = "--step";
 /// The socket at which the agent asks for steps.
 pub const SOCKET: &str = "steps";
 /// Most steps of a rank at a time.
-const MOST: usize = 1_000;
+const MAX_STEPS: usize = 1_000;
 
 /// The socket of a step's callers. 0 = those of the rank's own terminal.
-pub fn name_of(step: u32) -> String {
+pub fn socket_name(step: u32) -> String {
     if step == 0 { "terminal".to_owned() } else { format!("step-{step}") }
 }
 
@@ -55,7 +55,7 @@ impl Steps {
 
     /// Makes a keeper for each step that is asked for. `container`: the way into that of the rank; `late`: what the rank's
     /// environment has beside its order.
-    pub fn let_in(
+    pub fn accept_pending(
         &mut self,
         dir: &Path,
         spec: &Spec,
@@ -63,10 +63,10 @@ impl Steps {
         late: impl Fn() -> Vec<(String, String)>,
         deadline: &Deadline,
     ) {
-        while let Some(caller) = self.listener.as_ref().and_then(link::let_in) {
-            let kept = match self.keepers.len() < MOST {
+        while let Some(caller) = self.listener.as_ref().and_then(link::accept_next) {
+            let kept = match self.keepers.len() < MAX_STEPS {
                 true => caller.try_clone().and_then(|caller| keep(dir, spec, (container, late()), caller, deadline)),
-                false => Err(io::Error::other(format!("{MOST} steps run beside this process, which is the most"))),
+                false => Err(io::Error::other(format!("{MAX_STEPS} steps run beside this process, which is the most"))),
             };
             match kept {
                 Ok(keeper) => {
@@ -111,7 +111,7 @@ fn keep(
     order.write_all(&serde_json::to_vec(&Spec { env, ..spec.clone() })?)?;
     order.rewind()?;
     let mut keeper = Command::new("/proc/self/exe");
-    keeper.args(["shim", STEP]).arg(dir).env(ATTEMPT_DIR, dir.parent().unwrap_or(dir));
+    keeper.args(["shim", STEP_FLAG]).arg(dir).env(ATTEMPT_DIR, dir.parent().unwrap_or(dir));
     keeper.stdin(caller).stdout(order).stderr(Stdio::null());
     container.map_or(Ok(()), |container| container.lend(&mut keeper))?;
     deadline.allows_start()?;

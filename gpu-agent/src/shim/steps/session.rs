@@ -13,29 +13,29 @@ use proto::v1::{FromStep, StepEnd, ToStep};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
-use super::ending::Ending;
+use super::ending::Termination;
 use super::{link, terminal};
 use crate::shim::output::Log;
 
 /// How long a caller has to come back. Then its step is ended.
-pub const COMES_BACK: Duration = Duration::from_secs(60);
+pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bytes of output that wait for the caller; then the command waits.
-const HELD: usize = 1 << 20;
+const MAX_BUFFERED_OUTPUT_BYTES: usize = 1 << 20;
 /// Bytes of output that are held while a terminal has no caller: its command goes on.
-const KEPT: usize = 256 << 10;
+const MAX_DETACHED_OUTPUT_BYTES: usize = 256 << 10;
 /// Bytes of input that the command has not read. Callers send less.
-const FLOOD: usize = 4 << 20;
-const PIECE: usize = 32 << 10;
+const MAX_BUFFERED_INPUT_BYTES: usize = 4 << 20;
+const CHUNK_BYTES: usize = 32 << 10;
 /// Reads in a row before others are served.
-const IN_A_ROW: usize = 16;
+const MAX_CONSECUTIVE_READS: usize = 16;
 /// What a piece takes beside its data.
-const WEIGHT: usize = 128;
+const CHUNK_OVERHEAD_BYTES: usize = 128;
 /// Longest wait where nothing is due.
-const LONG: Duration = Duration::from_secs(3_600);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How soon to look again for what comes without an event.
-pub const SOON: Duration = Duration::from_millis(50);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the end of a job waits until callers have heard all.
-pub const LAST_WORDS: Duration = Duration::from_secs(1);
+pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What a command writes to.
 struct Source {
@@ -90,12 +90,12 @@ pub struct Session {
 }
 
 impl Session {
-    pub fn of_terminal(listener: OwnedFd, step: u32, terminal: OwnedFd) -> io::Result<Self> {
+    pub fn from_terminal(listener: OwnedFd, step: u32, terminal: OwnedFd) -> io::Result<Self> {
         let sources = vec![Source { from: terminal.try_clone()?, is_errors: false }];
         Ok(Self { is_terminal: true, ..Self::new(listener, step, sources, terminal) })
     }
 
-    pub fn of_pipes(listener: OwnedFd, step: u32, [output, errors]: [OwnedFd; 2], input: OwnedFd) -> Self {
+    pub fn from_pipes(listener: OwnedFd, step: u32, [output, errors]: [OwnedFd; 2], input: OwnedFd) -> Self {
         let sources = vec![Source { from: output, is_errors: false }, Source { from: errors, is_errors: true }];
         Self::new(listener, step, sources, input)
     }
@@ -130,7 +130,7 @@ impl Session {
     }
 
     /// Waits until there is something to do, at most this long, and does it. True = one of the other files is ready.
-    pub fn turn(&mut self, others: &[BorrowedFd<'_>], within: Duration) -> bool {
+    pub fn poll_once(&mut self, others: &[BorrowedFd<'_>], within: Duration) -> bool {
         let mut fds: Vec<PollFd<'_>> =
             others.iter().map(|other| PollFd::from_borrowed_fd(*other, PollFlags::IN)).collect();
         fds.push(PollFd::new(&self.listener, PollFlags::IN));
@@ -163,12 +163,12 @@ impl Session {
     /// How long the caller still has to come back.
     fn left_alone(&self) -> Option<Duration> {
         let since = self.alone_since.filter(|_| !self.is_detached)?;
-        COMES_BACK.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
+        RECONNECT_TIMEOUT.checked_sub(since.elapsed()).filter(|left| !left.is_zero())
     }
 
     /// The caller is gone for good, or wants the command to end.
-    pub fn is_deserted(&self) -> bool {
-        let is_gone = self.alone_since.is_some_and(|since| since.elapsed() >= COMES_BACK);
+    pub fn is_abandoned(&self) -> bool {
+        let is_gone = self.alone_since.is_some_and(|since| since.elapsed() >= RECONNECT_TIMEOUT);
         self.is_told_to_end || is_gone && !self.is_detached
     }
 
@@ -178,24 +178,24 @@ impl Session {
     }
 
     /// The caller has seen everything.
-    pub fn is_heard(&self) -> bool {
+    pub fn is_acknowledged(&self) -> bool {
         self.held.is_empty()
     }
 
     /// Signals that the caller has asked for since the last call.
-    pub fn asked(&mut self) -> Vec<u32> {
+    pub fn take_signals(&mut self) -> Vec<u32> {
         std::mem::take(&mut self.signals)
     }
 
     fn has_room(&self) -> bool {
-        self.weight < HELD || self.is_terminal && self.caller.is_none()
+        self.weight < MAX_BUFFERED_OUTPUT_BYTES || self.is_terminal && self.caller.is_none()
     }
 
     /// The newest caller takes the place of the one before.
     fn let_in(&mut self) {
-        while let Some(link) = link::let_in(&self.listener) {
+        while let Some(link) = link::accept_next(&self.listener) {
             if let Some(former) = self.caller.replace(Caller::new(link)) {
-                let _ = link::tell(&former.link, &FromStep { taken_over: true, ..Default::default() });
+                let _ = link::try_send(&former.link, &FromStep { taken_over: true, ..Default::default() });
             }
             self.alone_since = None;
             // What was left on its terminal once needs no caller ever again.
@@ -210,7 +210,7 @@ impl Session {
 
     fn hear(&mut self) {
         while let Some(caller) = &self.caller {
-            match link::hear(&caller.link) {
+            match link::try_receive(&caller.link) {
                 Ok(Some(message)) => self.obey(message),
                 Ok(None) => return,
                 Err(_) => self.lose(),
@@ -240,7 +240,7 @@ impl Session {
         }
         self.is_detached |= detaches;
         self.is_told_to_end |= ends;
-        if detaches || ends || self.unwritten.len() > FLOOD {
+        if detaches || ends || self.unwritten.len() > MAX_BUFFERED_INPUT_BYTES {
             self.lose();
         }
     }
@@ -269,9 +269,9 @@ impl Session {
     }
 
     fn read(&mut self) {
-        let mut buffer = vec![0; PIECE];
+        let mut buffer = vec![0; CHUNK_BYTES];
         for at in (0..self.sources.len()).rev() {
-            for _ in 0..IN_A_ROW {
+            for _ in 0..MAX_CONSECUTIVE_READS {
                 if !self.has_room() {
                     return;
                 }
@@ -304,7 +304,7 @@ impl Session {
         self.count += 1;
         self.weight += weight(&piece);
         self.held.push_back(FromStep { number: self.count, ..piece });
-        while self.is_terminal && self.caller.is_none() && self.weight > KEPT {
+        while self.is_terminal && self.caller.is_none() && self.weight > MAX_DETACHED_OUTPUT_BYTES {
             self.drop_oldest();
         }
     }
@@ -338,13 +338,13 @@ impl Session {
         if caller.told != Some(self.taken) {
             let (begins, step) = (caller.told.is_none(), self.step);
             let news = FromStep { begins, step, taken: self.taken, ..Default::default() };
-            if !link::tell(&caller.link, &news)? {
+            if !link::try_send(&caller.link, &news)? {
                 return Ok(());
             }
             caller.told = Some(self.taken);
         }
         while let Some(piece) = self.held.get(caller.sent) {
-            if !link::tell(&caller.link, piece)? {
+            if !link::try_send(&caller.link, piece)? {
                 return Ok(());
             }
             caller.sent += 1;
@@ -357,9 +357,9 @@ impl Session {
     pub fn end(&mut self, end: StepEnd) {
         let mut before = None;
         // Of a pipe that a stranger holds open the end never comes.
-        while !self.is_drained() && !self.is_deserted() && (before != Some(self.count) || !self.has_room()) {
+        while !self.is_drained() && !self.is_abandoned() && (before != Some(self.count) || !self.has_room()) {
             before = Some(self.count);
-            self.turn(&[], SOON);
+            self.poll_once(&[], POLL_INTERVAL);
         }
         self.push(FromStep { end: Some(end), ..Default::default() });
         self.tell();
@@ -368,14 +368,14 @@ impl Session {
     /// Serves the terminal of a rank until `ends` is closed. If its caller is gone for good, the rank's command is ended.
     pub fn serve(mut self, ends: &OwnedFd, log: Log, grace: Duration) {
         self.log = Some(log);
-        let (mut was_left, mut ending) = (false, None::<Ending>);
-        while !self.turn(&[ends.as_fd()], ending.as_ref().map_or(LONG, Ending::wait)) {
-            if self.is_deserted() && !was_left {
+        let (mut was_left, mut ending) = (false, None::<Termination>);
+        while !self.poll_once(&[ends.as_fd()], ending.as_ref().map_or(IDLE_POLL_INTERVAL, Termination::wait)) {
+            if self.is_abandoned() && !was_left {
                 was_left = true;
                 self.take(b"\r\n[ares: the terminal of this job was closed, and the job ends with it]\r\n", false);
-                ending = self.leader().map(|leader| Ending::begin(leader, grace));
+                ending = self.leader().map(|leader| Termination::begin(leader, grace));
             }
-            if ending.as_mut().is_some_and(Ending::go_on) {
+            if ending.as_mut().is_some_and(Termination::advance) {
                 ending = None;
                 if let Some(leader) = self.leader() {
                     let _ = killpg(leader, Signal::SIGKILL);
@@ -384,8 +384,8 @@ impl Session {
         }
         self.end(StepEnd::default());
         let began = Instant::now();
-        while !self.is_heard() && self.caller.is_some() && began.elapsed() < LAST_WORDS {
-            self.turn(&[], SOON);
+        while !self.is_acknowledged() && self.caller.is_some() && began.elapsed() < FLUSH_TIMEOUT {
+            self.poll_once(&[], POLL_INTERVAL);
         }
         self.log.take().into_iter().for_each(Log::close);
     }
@@ -396,7 +396,7 @@ impl Session {
 }
 
 fn weight(piece: &FromStep) -> usize {
-    piece.output.len() + piece.errors.len() + WEIGHT
+    piece.output.len() + piece.errors.len() + CHUNK_OVERHEAD_BYTES
 }
 
 #[cfg(test)]
@@ -412,19 +412,19 @@ mod tests {
 
     /// A new caller that has seen the pieces up to this one.
     fn call(session: &mut Session, dir: &Path, seen: u64) -> OwnedFd {
-        let near = link::reach(dir, STEP).unwrap();
+        let near = link::connect_to(dir, STEP).unwrap();
         say(session, &near, ToStep { call: Some(StepCall { seen, ..Default::default() }), ..Default::default() });
         near
     }
 
     fn say(session: &mut Session, near: &OwnedFd, message: ToStep) {
-        assert!(link::tell(near, &message).unwrap());
-        session.turn(&[], SOON);
+        assert!(link::try_send(near, &message).unwrap());
+        session.poll_once(&[], POLL_INTERVAL);
     }
 
     fn heard(session: &mut Session, near: &OwnedFd) -> Vec<FromStep> {
-        session.turn(&[], SOON);
-        std::iter::from_fn(|| link::hear(near).unwrap_or(None)).collect()
+        session.poll_once(&[], POLL_INTERVAL);
+        std::iter::from_fn(|| link::try_receive(near).unwrap_or(None)).collect()
     }
 
     fn texts(pieces: &[FromStep]) -> Vec<(u64, &[u8], &[u8])> {
@@ -441,13 +441,13 @@ mod tests {
             rustix::fs::fcntl_setfl(end, rustix::fs::OFlags::NONBLOCK).unwrap();
         }
         let listener = link::open(dir.path(), STEP).unwrap();
-        let near = link::reach(dir.path(), STEP).unwrap();
-        let far = link::let_in(&listener).unwrap();
-        let mut session = Session::of_pipes(listener, 1, ends, input.into()).with(far);
+        let near = link::connect_to(dir.path(), STEP).unwrap();
+        let far = link::accept_next(&listener).unwrap();
+        let mut session = Session::from_pipes(listener, 1, ends, input.into()).with(far);
         let began = Instant::now();
-        session.turn(&[], COMES_BACK);
-        assert!(began.elapsed() < COMES_BACK, "it waited for an event first");
-        assert!(link::hear::<FromStep>(&near).unwrap().is_some_and(|answer| answer.begins));
+        session.poll_once(&[], RECONNECT_TIMEOUT);
+        assert!(began.elapsed() < RECONNECT_TIMEOUT, "it waited for an event first");
+        assert!(link::try_receive::<FromStep>(&near).unwrap().is_some_and(|answer| answer.begins));
     }
 
     #[test]
@@ -461,7 +461,7 @@ mod tests {
         for end in ends.iter().chain([&writer]) {
             rustix::fs::fcntl_setfl(end, rustix::fs::OFlags::NONBLOCK).unwrap();
         }
-        let mut session = Session::of_pipes(link::open(dir.path(), STEP).unwrap(), 1, ends, writer);
+        let mut session = Session::from_pipes(link::open(dir.path(), STEP).unwrap(), 1, ends, writer);
         let near = call(&mut session, dir.path(), 0);
         output.write_all(b"one").unwrap();
         let first = heard(&mut session, &near);
@@ -482,29 +482,29 @@ mod tests {
         );
         drop(output);
         session.end(StepEnd { failure: "x".into(), ..Default::default() });
-        assert!(session.is_drained() && !session.is_heard());
+        assert!(session.is_drained() && !session.is_acknowledged());
         let end = heard(&mut session, &near).pop().unwrap();
         assert_eq!((end.number, end.end.unwrap().failure.as_str()), (3, "x"));
         say(&mut session, &near, ToStep { seen: 3, input_ends: true, ..Default::default() });
-        assert!(session.is_heard());
+        assert!(session.is_acknowledged());
         let mut text = String::new();
         input.read_to_string(&mut text).unwrap();
         assert_eq!(text, "abc");
         let other = call(&mut session, dir.path(), 3);
         assert!(heard(&mut session, &near).pop().unwrap().taken_over && !heard(&mut session, &other).is_empty());
         say(&mut session, &other, ToStep { ends: true, ..Default::default() });
-        assert!(session.is_deserted());
+        assert!(session.is_abandoned());
     }
 
     #[test]
     fn a_terminal_goes_on_without_a_caller_and_holds_what_came_last() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, theirs) = terminal::open(None).unwrap();
-        let mut session = Session::of_terminal(link::open(dir.path(), STEP).unwrap(), 1, ours).unwrap();
+        let mut session = Session::from_terminal(link::open(dir.path(), STEP).unwrap(), 1, ours).unwrap();
         let mut command = std::fs::File::from(theirs);
-        for _ in 0..2 * KEPT / 1_000 {
+        for _ in 0..2 * MAX_DETACHED_OUTPUT_BYTES / 1_000 {
             command.write_all(&[b'x'; 1_000]).unwrap();
-            session.turn(&[], SOON);
+            session.poll_once(&[], POLL_INTERVAL);
         }
         command.write_all(b"last").unwrap();
         let near = call(&mut session, dir.path(), 0);
@@ -513,7 +513,7 @@ mod tests {
             pieces.extend(heard(&mut session, &near));
         }
         let bytes: usize = pieces.iter().map(|piece| piece.output.len()).sum();
-        assert!((KEPT / 2..=KEPT).contains(&bytes), "{bytes}");
-        assert!(!session.is_deserted());
+        assert!((MAX_DETACHED_OUTPUT_BYTES / 2..=MAX_DETACHED_OUTPUT_BYTES).contains(&bytes), "{bytes}");
+        assert!(!session.is_abandoned());
     }
 }

@@ -13,7 +13,7 @@ use rustix::termios::{Winsize, tcgetsid, tcsetwinsize};
 use crate::shim::record::User;
 
 /// Until a caller tells the size of its own.
-const SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
+const DEFAULT_SIZE: TerminalSize = TerminalSize { rows: 24, columns: 80 };
 
 /// A new terminal: this process's end, and that of the command, whose user owns it.
 pub fn open(user: Option<&User>) -> io::Result<(OwnedFd, OwnedFd)> {
@@ -25,7 +25,7 @@ pub fn open(user: Option<&User>) -> io::Result<(OwnedFd, OwnedFd)> {
     if let Some(user) = user {
         fchown(&theirs, Some(user.uid), None)?;
     }
-    resize(&ours, SIZE);
+    resize(&ours, DEFAULT_SIZE);
     Ok((ours, theirs))
 }
 

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use super::{Drive, Later, harness};
-use crate::raft_sim::checks::Broken;
-use crate::raft_sim::clients::Order;
+use super::{Driver, DeferredAction, harness};
+use crate::raft_sim::checks::Violation;
+use crate::raft_sim::clients::OperatorRequest;
 use crate::raft_sim::fault::{Fault, Kind};
-use crate::raft_sim::group::{self, BOOT, Loss, but};
+use crate::raft_sim::group::{self, BOOT_DELAY, Loss, but};
 use crate::raft_sim::stand_in;
 use crate::sim::random::Rng;
 
 /// No group grows beyond it.
-const MOST: usize = 7;
-const SLOW_SYNC: Duration = Duration::from_millis(700);
+const MAX_REPLICAS: usize = 7;
+const SLOW_SYNC_INTERVAL: Duration = Duration::from_millis(700);
 
-impl Drive {
+impl Driver {
     pub(super) fn took(&mut self, kind: Kind) {
         *self.took.entry(kind.name()).or_default() += 1;
     }
@@ -30,7 +30,7 @@ impl Drive {
         if fault.leader { self.leader().or(by_chance) } else { by_chance }
     }
 
-    pub(super) fn strike(&mut self, fault: Fault) -> Result<(), Broken> {
+    pub(super) fn strike(&mut self, fault: Fault) -> Result<(), Violation> {
         let Some(target) = self.target(&fault) else { return Ok(()) };
         self.trace.event(self.us(), fault.kind.name(), target, fault.for_ms);
         let for_time = Duration::from_millis(fault.for_ms);
@@ -45,7 +45,7 @@ impl Drive {
             Kind::LostState => self.cut_counted(target, Loss { image: true, snapshots: true }, &fault)?,
             Kind::Kill => {
                 self.kill(target)?;
-                self.at(for_time.max(BOOT), Later::Restart(target, Loss::default()));
+                self.at(for_time.max(BOOT_DELAY), DeferredAction::Restart(target, Loss::default()));
                 self.took(fault.kind);
             }
             Kind::CutAll => {
@@ -68,25 +68,25 @@ impl Drive {
             Kind::SlowDisk => {
                 let share = 1 + (fault.chance >> 8) as u32 % 10;
                 for id in if (fault.chance >> 16).is_multiple_of(3) { self.group.up() } else { vec![target] } {
-                    self.group.sync_every(id, Some(SLOW_SYNC * share / 10));
-                    self.at(for_time, Later::Sync(id));
+                    self.group.sync_every(id, Some(SLOW_SYNC_INTERVAL * share / 10));
+                    self.at(for_time, DeferredAction::Sync(id));
                 }
                 self.took(fault.kind);
             }
             Kind::FullDisk => {
                 self.group.fill_disk(target, true);
-                self.at(for_time, Later::Space(target));
+                self.at(for_time, DeferredAction::Space(target));
                 self.took(fault.kind);
             }
             Kind::StuckDisk => {
                 self.group.hang_disk(target, true);
-                self.at(for_time, Later::Unstuck(target));
+                self.at(for_time, DeferredAction::Unstuck(target));
                 self.took(fault.kind);
             }
             Kind::FullDisks => {
                 for id in self.group.up() {
                     self.group.fill_disk(id, true);
-                    self.at(for_time, Later::Space(id));
+                    self.at(for_time, DeferredAction::Space(id));
                 }
                 self.took(fault.kind);
             }
@@ -98,7 +98,7 @@ impl Drive {
                 }
                 self.kill(target)?;
                 self.group.readdress(target);
-                self.at(for_time.max(BOOT), Later::Restart(target, Loss::default()));
+                self.at(for_time.max(BOOT_DELAY), DeferredAction::Restart(target, Loss::default()));
                 self.took(fault.kind);
             }
             Kind::SmallPackets => {
@@ -108,21 +108,21 @@ impl Drive {
                 let reached = (others.len().div_ceil(2)).saturating_sub(1);
                 self.group.narrow(&others[reached..]);
                 self.narrowed = Some(leader);
-                self.at(for_time, Later::Wide);
+                self.at(for_time, DeferredAction::Wide);
                 self.took(fault.kind);
             }
             Kind::FailedSync => self.group.fail_next_sync(target),
             Kind::OldDisk | Kind::ForgottenVote if !self.may_go_back() => {}
-            Kind::OldDisk => self.go_back_after(target, 2 * BOOT + for_time)?,
+            Kind::OldDisk => self.go_back_after(target, 2 * BOOT_DELAY + for_time)?,
             Kind::ForgottenVote => self.forget_vote(&fault)?,
             Kind::Leap => {
                 let hour = 3_600_000;
                 stand_in::set_leap_ms((fault.chance % (2 * hour)) as i64 - hour as i64);
-                self.at(for_time, Later::Clock);
+                self.at(for_time, DeferredAction::Clock);
                 self.took(fault.kind);
             }
-            Kind::Transfer => self.order(Order::Transfer),
-            Kind::Snapshot => self.order(Order::Snapshot),
+            Kind::Transfer => self.order(OperatorRequest::Transfer),
+            Kind::Snapshot => self.order(OperatorRequest::Snapshot),
             Kind::Add => self.add_replica()?,
             Kind::Remove => self.remove_replica(target),
         }
@@ -130,33 +130,33 @@ impl Drive {
     }
 
     fn may_go_back(&self) -> bool {
-        let waits = self.later.iter().any(|(_, what)| matches!(what, Later::OldDisk(_)));
+        let waits = self.later.iter().any(|(_, what)| matches!(what, DeferredAction::OldDisk(_)));
         !waits && self.all_run() && self.serving.len() >= 3 && !self.is_one_behind_itself()
     }
 
     /// Copies a replica's directory now, and puts it back later.
-    fn go_back_after(&mut self, id: u64, time: Duration) -> Result<(), Broken> {
+    fn go_back_after(&mut self, id: u64, time: Duration) -> Result<(), Violation> {
         self.kill(id)?;
         self.group.copy_disk(id, false).map_err(|error| harness(&error))?;
-        self.at(BOOT, Later::Restart(id, Loss::default()));
-        self.at(time, Later::OldDisk(id));
+        self.at(BOOT_DELAY, DeferredAction::Restart(id, Loss::default()));
+        self.at(time, DeferredAction::OldDisk(id));
         Ok(())
     }
 
     /// One replica decides which side has a majority: first it is with the others, then as a copy with the old leader.
-    fn forget_vote(&mut self, fault: &Fault) -> Result<(), Broken> {
+    fn forget_vote(&mut self, fault: &Fault) -> Result<(), Violation> {
         let Some(leader) = self.leader().filter(|leader| self.serving.contains(leader)) else { return Ok(()) };
         let mut others: Vec<u64> = self.serving.iter().copied().filter(|id| *id != leader).collect();
         let old = others.remove((fault.chance % others.len() as u64) as usize);
         let mut deposed = others.split_off(self.serving.len() / 2);
         deposed.push(leader);
-        let back = 2 * BOOT + Duration::from_millis(fault.for_ms);
+        let back = 2 * BOOT_DELAY + Duration::from_millis(fault.for_ms);
         // Longer than a copy waits for a candidate that has its forgotten vote, in a fourth of the cases.
         let then = Duration::from_millis((fault.chance >> 8) % 11_000);
         self.go_back_after(old, back)?;
-        self.break_for(group::Broken::Both(deposed.clone(), others.clone()), back + then);
-        self.break_for(group::Broken::Both(deposed, vec![old]), back);
-        self.at(back, Later::Break(group::Broken::Both(others, vec![old]), then));
+        self.break_for(group::LinkFault::Both(deposed.clone(), others.clone()), back + then);
+        self.break_for(group::LinkFault::Both(deposed, vec![old]), back);
+        self.at(back, DeferredAction::Break(group::LinkFault::Both(others, vec![old]), then));
         self.took(fault.kind);
         Ok(())
     }
@@ -183,7 +183,7 @@ impl Drive {
         self.serving.iter().all(|id| running.contains_key(id))
     }
 
-    fn order(&mut self, order: Order) {
+    fn order(&mut self, order: OperatorRequest) {
         let mut orders = self.users.orders.borrow_mut();
         // A group that can't carry out what it was told is told nothing new.
         if orders.is_empty() {
@@ -191,8 +191,8 @@ impl Drive {
         }
     }
 
-    fn add_replica(&mut self) -> Result<(), Broken> {
-        if self.serving.len() >= MOST || !self.users.orders.borrow().is_empty() {
+    fn add_replica(&mut self) -> Result<(), Violation> {
+        if self.serving.len() >= MAX_REPLICAS || !self.users.orders.borrow().is_empty() {
             return Ok(());
         }
         let id = self.next_id;
@@ -200,13 +200,13 @@ impl Drive {
         self.group.add(id, false).map_err(|error| harness(&error))?;
         self.serving.insert(id);
         self.set_links();
-        self.order(Order::Add(id));
+        self.order(OperatorRequest::Add(id));
         Ok(())
     }
 
     fn remove_replica(&mut self, target: u64) {
         if self.serving.len() > 3 && self.serving.contains(&target) {
-            self.order(Order::Remove(target));
+            self.order(OperatorRequest::Remove(target));
         }
     }
 
@@ -218,34 +218,34 @@ impl Drive {
         let with_target: Vec<u64> = half.iter().copied().chain([target]).collect();
         let most = Duration::from_millis(30 + fault.chance % 300);
         let broken = match fault.kind {
-            Kind::Isolate => group::Broken::Both(vec![target], others),
-            Kind::Halves => group::Broken::Both(with_target, rest),
-            Kind::Mute => group::Broken::OneWay(vec![target], others),
-            Kind::Deaf => group::Broken::OneWay(others, vec![target]),
+            Kind::Isolate => group::LinkFault::Both(vec![target], others),
+            Kind::Halves => group::LinkFault::Both(with_target, rest),
+            Kind::Mute => group::LinkFault::OneWay(vec![target], others),
+            Kind::Deaf => group::LinkFault::OneWay(others, vec![target]),
             // The target sees both halves.
-            Kind::Bridge => group::Broken::Both(half, rest),
-            Kind::Hold => group::Broken::Held(vec![target], others),
-            Kind::Loss => group::Broken::Lossy((1 + fault.chance % 20) as f64 / 1_000.0),
-            _ => group::Broken::Slow(most),
+            Kind::Bridge => group::LinkFault::Both(half, rest),
+            Kind::Hold => group::LinkFault::Held(vec![target], others),
+            Kind::Loss => group::LinkFault::Lossy((1 + fault.chance % 20) as f64 / 1_000.0),
+            _ => group::LinkFault::Slow(most),
         };
         self.parted = self.leader().filter(|leader| *leader == target);
         self.break_for(broken, Duration::from_millis(fault.for_ms));
     }
 
-    pub(super) fn break_for(&mut self, broken: group::Broken, time: Duration) {
+    pub(super) fn break_for(&mut self, broken: group::LinkFault, time: Duration) {
         let link = self.next_link;
         self.next_link += 1;
         self.links.insert(link, broken);
         self.set_links();
-        self.at(time, Later::Mend(link));
+        self.at(time, DeferredAction::Mend(link));
     }
 
     pub(super) fn set_links(&mut self) {
-        let broken: Vec<group::Broken> = self.links.values().cloned().collect();
+        let broken: Vec<group::LinkFault> = self.links.values().cloned().collect();
         self.group.set_links(&broken);
     }
 
-    fn cut_counted(&mut self, id: u64, loss: Loss, fault: &Fault) -> Result<(), Broken> {
+    fn cut_counted(&mut self, id: u64, loss: Loss, fault: &Fault) -> Result<(), Violation> {
         self.took(fault.kind);
         if loss.snapshots {
             self.checks.hit(if loss.image { "a replica lost its state" } else { "a replica had its image alone" });
@@ -256,7 +256,7 @@ impl Drive {
     }
 
     /// The power of one machine fails, for a while.
-    pub(super) fn cut(&mut self, id: u64, loss: Loss, for_ms: u64) -> Result<(), Broken> {
+    pub(super) fn cut(&mut self, id: u64, loss: Loss, for_ms: u64) -> Result<(), Violation> {
         // All of what was not synced, nothing of it, or each sector on its own.
         let mode = self.rng.below(4);
         let lost = self.down(id, |rng| match mode {
@@ -270,19 +270,19 @@ impl Drive {
                 self.checks.hit("a power cut tore what was not synced");
             }
         }
-        self.at(Duration::from_millis(for_ms).max(BOOT), Later::Restart(id, loss));
+        self.at(Duration::from_millis(for_ms).max(BOOT_DELAY), DeferredAction::Restart(id, loss));
         Ok(())
     }
 
     /// The process alone ends.
-    pub(super) fn kill(&mut self, id: u64) -> Result<(), Broken> {
+    pub(super) fn kill(&mut self, id: u64) -> Result<(), Violation> {
         self.goes_down(id);
         self.group.kill(id).map_err(|error| harness(&error))?;
         self.trace.event(self.us(), "down", id, 0);
         Ok(())
     }
 
-    fn down(&mut self, id: u64, mut kept: impl FnMut(&mut Rng) -> bool) -> Result<u64, Broken> {
+    fn down(&mut self, id: u64, mut kept: impl FnMut(&mut Rng) -> bool) -> Result<u64, Violation> {
         self.goes_down(id);
         let rng = &mut self.rng;
         let lost = self.group.cut_power(id, || kept(rng)).map_err(|error| harness(&error))?;

@@ -11,14 +11,14 @@ use statemachine::{JobId, State, TaskKey};
 use tonic::Status;
 
 use crate::api::Api;
-use crate::api::history::Unread;
+use crate::api::history::HistoryReadError;
 
 /// Most tasks whose records are read for one new array.
-const TASKS: usize = 50_000;
+const MAX_TASKS: usize = 50_000;
 /// Most bytes of the list of its checkpoints.
-const LIST_BYTES: usize = 131_072;
+const MAX_LIST_BYTES: usize = 131_072;
 
-pub struct Old {
+pub struct OriginalJob {
     pub id: JobId,
     pub job: Job,
     /// The tasks of an array that are run again.
@@ -28,9 +28,9 @@ pub struct Old {
 }
 
 impl Api {
-    pub(super) async fn checkpoints(&self, state: State, old: Old) -> Result<Checkpoints, Status> {
+    pub(super) async fn checkpoints(&self, state: State, old: OriginalJob) -> Result<Checkpoints, Status> {
         let both = Arc::new((state, old));
-        self.mending(|| {
+        self.read_with_repair(|| {
             let (both, image) = (both.clone(), self.image());
             async move {
                 // An array may have millions of tasks.
@@ -43,10 +43,10 @@ impl Api {
 }
 
 /// The value of the new job's variable.
-pub fn listed(checkpoints: &Checkpoints) -> Result<String, Status> {
+pub fn encode_list(checkpoints: &Checkpoints) -> Result<String, Status> {
     let list = restore::written(checkpoints);
-    match list.len() > LIST_BYTES {
-        true => Err(too_many(&format!("the checkpoints of these tasks have more than {LIST_BYTES} bytes of paths"))),
+    match list.len() > MAX_LIST_BYTES {
+        true => Err(too_many(&format!("the checkpoints of these tasks have more than {MAX_LIST_BYTES} bytes of paths"))),
         false => Ok(list),
     }
 }
@@ -55,8 +55,8 @@ fn too_many(what: &str) -> Status {
     error::refusal(reason::TOO_LARGE, format!("{what}: name a part of them, or run them afresh"))
 }
 
-impl Old {
-    fn left(&self, state: &State, image: &Result<Arc<StateImage>, Status>) -> Result<Checkpoints, Unread> {
+impl OriginalJob {
+    fn left(&self, state: &State, image: &Result<Arc<StateImage>, Status>) -> Result<Checkpoints, HistoryReadError> {
         let mut found = self.inherited.clone();
         let own = self.job.element().map_or(0, |element| element.index);
         found.retain(|index, _| if self.job.array().is_some() { self.has(*index) } else { *index == own });
@@ -69,8 +69,8 @@ impl Old {
                 continue;
             }
             read += 1;
-            if read > TASKS {
-                let what = format!("checkpoints are looked for in at most {TASKS} tasks that did not succeed");
+            if read > MAX_TASKS {
+                let what = format!("checkpoints are looked for in at most {MAX_TASKS} tasks that did not succeed");
                 return Err(too_many(&what).into());
             }
             let path = |task: &Task| task.checkpoint.as_ref().map(|checkpoint| checkpoint.path.clone());
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn a_list_that_is_too_long_is_refused_with_what_to_do() {
         let of = |tasks: u32| (0..tasks).map(|index| (index, "/c".repeat(50))).collect::<Checkpoints>();
-        assert_eq!(restore::read(&listed(&of(1_000)).expect("it fits")), of(1_000));
-        assert!(listed(&of(2_000)).is_err_and(|no| no.message().contains("name a part of them, or run them afresh")));
+        assert_eq!(restore::read(&encode_list(&of(1_000)).expect("it fits")), of(1_000));
+        assert!(encode_list(&of(2_000)).is_err_and(|no| no.message().contains("name a part of them, or run them afresh")));
     }
 }

@@ -12,8 +12,8 @@ use proto::etcdserverpb::{
 };
 use proto::{error, reason, v1};
 use statemachine::command::Command;
-use statemachine::keyspace::{Kv, Span};
-use statemachine::user_keys::{self, KeyOp, Operand, Relation, Txn, TxnReply, USERS};
+use statemachine::keyspace::{Kv, KeyRange};
+use statemachine::user_keys::{self, KeyOp, Operand, Relation, Txn, TxnReply, USER_PREFIX};
 use statemachine::{Reply, Revision};
 use tonic::{Request, Response, Status};
 
@@ -22,16 +22,16 @@ use crate::api::{Api, requests};
 use crate::people::Person;
 
 /// Most bytes of keys and values in the answer to a read.
-const ANSWER_BYTES: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// Keys behind the limit of a read that are still counted: history may have millions.
-const COUNTED: usize = 10_000;
+const MAX_COUNTED_KEYS: usize = 10_000;
 /// Most keys that are counted without being shown.
-const COUNTED_ALONE: usize = 1_000_000;
+const MAX_COUNT_ONLY_KEYS: usize = 1_000_000;
 
 #[tonic::async_trait]
 impl kv_server::Kv for Api {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let span = span(&request.key, &request.range_end)?;
         let mode = if request.serializable { v1::ReadMode::Stale } else { v1::ReadMode::Linearizable };
         let state = self.read(mode as i32).await.map_err(worded)?;
@@ -49,7 +49,7 @@ impl kv_server::Kv for Api {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let then = vec![put(&request)?];
         let done = self.transact(person.as_ref(), Txn { then, ..Txn::default() }).await?;
         let found = done.found.into_iter().flatten().collect();
@@ -60,7 +60,7 @@ impl kv_server::Kv for Api {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let then = vec![KeyOp::Delete(own(&request.key, &request.range_end)?)];
         let done = self.transact(person.as_ref(), Txn { then, ..Txn::default() }).await?;
         let found = done.found.into_iter().flatten().collect();
@@ -68,7 +68,7 @@ impl kv_server::Kv for Api {
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let txn = Txn {
             compares: request.compare.iter().map(compare).collect::<Result<_, _>>()?,
             then: request.success.iter().map(operation).collect::<Result<_, _>>()?,
@@ -106,14 +106,14 @@ fn chosen(kvs: impl Iterator<Item = Kv>, request: &RangeRequest) -> Result<Range
     for mut kv in kvs {
         count += 1;
         if request.count_only {
-            if count > COUNTED_ALONE {
-                let what = format!("there are more than {COUNTED_ALONE} keys: count them in parts");
+            if count > MAX_COUNT_ONLY_KEYS {
+                let what = format!("there are more than {MAX_COUNT_ONLY_KEYS} keys: count them in parts");
                 return Err(Status::resource_exhausted(what));
             }
             continue;
         }
         if found.len() >= most {
-            if count >= most.saturating_add(COUNTED) {
+            if count >= most.saturating_add(MAX_COUNTED_KEYS) {
                 break;
             }
             continue;
@@ -122,8 +122,8 @@ fn chosen(kvs: impl Iterator<Item = Kv>, request: &RangeRequest) -> Result<Range
             kv.value = Bytes::new();
         }
         bytes += kv.key.len() + kv.value.len();
-        if bytes > ANSWER_BYTES {
-            let what = format!("the answer has more than {ANSWER_BYTES} bytes: read it in parts, with a limit");
+        if bytes > MAX_RESPONSE_BYTES {
+            let what = format!("the answer has more than {MAX_RESPONSE_BYTES} bytes: read it in parts, with a limit");
             return Err(Status::resource_exhausted(what));
         }
         found.push(kv);
@@ -153,13 +153,13 @@ fn chosen(kvs: impl Iterator<Item = Kv>, request: &RangeRequest) -> Result<Range
 }
 
 /// The keys of a change or a transaction.
-fn own(key: &Bytes, end: &Bytes) -> Result<Span, Status> {
+fn own(key: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
     let span = span(key, end)?;
-    if span.is_in(USERS) {
+    if span.is_in(USER_PREFIX) {
         return Ok(span);
     }
     let what =
-        format!("etcdserver: permission denied: only keys below {USERS} can be written, and read in transactions");
+        format!("etcdserver: permission denied: only keys below {USER_PREFIX} can be written, and read in transactions");
     Err(Status::permission_denied(what))
 }
 

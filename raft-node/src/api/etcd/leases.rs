@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{session, signed, worded};
 use crate::api::locks::TTL_MS;
-use crate::api::people::Answers;
+use crate::api::people::ResponseStream;
 use crate::api::{Api, requests, status};
 use crate::people::Person;
 
@@ -23,7 +23,7 @@ const BUFFER: usize = 16;
 #[tonic::async_trait]
 impl Lease for Api {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         if request.id != 0 {
             return Err(Status::unimplemented("the cluster chooses the ids of leases: ask for id 0"));
         }
@@ -41,18 +41,18 @@ impl Lease for Api {
         &self,
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let (person, request) = requests::opened(request);
+        let (person, request) = requests::split_caller(request);
         let revision = self.finish_session(None, person.as_ref(), session(request.id)).await.map_err(worded)?;
         Ok(Response::new(LeaseRevokeResponse { header: self.header(Revision(revision)) }))
     }
 
-    type LeaseKeepAliveStream = Answers<LeaseKeepAliveResponse>;
+    type LeaseKeepAliveStream = ResponseStream<LeaseKeepAliveResponse>;
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let (person, mut asked) = requests::opened(request);
+        let (person, mut asked) = requests::split_caller(request);
         let (out, stream) = mpsc::channel(BUFFER);
         let (api, owner) = (self.clone(), person.clone());
         tokio::spawn(async move {
@@ -75,7 +75,7 @@ impl Lease for Api {
         let context = self.context().map_err(worded)?;
         context.check_quorum().await.map_err(|error| worded(status::not_read(self, error)))?;
         let (state, session) = (self.replica.state(), session(id));
-        let left_ms = context.keeper().session_left_ms(&state, session, context.now_ms());
+        let left_ms = context.lease_tracker().session_left_ms(&state, session, context.now_ms());
         let granted_ms = state.sessions.get(&session).filter(|_| left_ms.is_some()).map_or(0, |known| known.ttl_ms);
         let keys = if keys { state.keys_of_session(session) } else { Vec::new() };
         Ok(Response::new(LeaseTimeToLiveResponse {

@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::signed;
 use crate::api::Api;
-use crate::people::Shown;
+use crate::people::PresentedCredentials;
 
 /// The API's version: clients go by it.
 const VERSION: &str = "3.4.0";
@@ -80,8 +80,8 @@ impl Auth for Api {
             return Err(Status::failed_precondition("etcdserver: authentication is not enabled"));
         }
         let AuthenticateRequest { name, password } = request.into_inner();
-        let shown = Shown::of_token(&password);
-        let person = self.replica.look_now(|state, now_ms| shown.person(state, now_ms));
+        let shown = PresentedCredentials::of_token(&password);
+        let person = self.replica.look_now(|state, now_ms| shown.authenticate(state, now_ms));
         if person.is_ok_and(|person| person.name == name) {
             return Ok(Response::new(AuthenticateResponse { header: self.header(self.newest()), token: password }));
         }

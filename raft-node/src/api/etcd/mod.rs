@@ -10,7 +10,7 @@ use bytes::Bytes;
 use proto::etcdserverpb::ResponseHeader;
 use proto::reason::{self, Reason};
 use proto::{Failure, mvccpb};
-use statemachine::keyspace::{Kv, Span};
+use statemachine::keyspace::{Kv, KeyRange};
 use statemachine::{Revision, SessionId};
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, header::AUTHORIZATION};
@@ -22,7 +22,7 @@ use super::Api;
 const TOKEN: &str = "token";
 
 /// Our reasons, and what etcd says in their place.
-const WORDS: [(&[Reason], Code, &str); 6] = [
+const ETCD_MESSAGES: [(&[Reason], Code, &str); 6] = [
     (&[reason::NOT_LEADER, reason::NO_QUORUM, reason::STOPPING], Code::Unavailable, "etcdserver: no leader"),
     (&[reason::OUTCOME_UNKNOWN], Code::Unavailable, "etcdserver: request timed out"),
     (
@@ -39,7 +39,7 @@ const WORDS: [(&[Reason], Code, &str); 6] = [
 fn worded(status: Status) -> Status {
     let failure = Failure::from(status.clone());
     let is_meant = |reasons: &[Reason]| reasons.iter().any(|reason| reason.name == failure.reason);
-    let words = WORDS.iter().find(|(reasons, ..)| is_meant(reasons));
+    let words = ETCD_MESSAGES.iter().find(|(reasons, ..)| is_meant(reasons));
     words.map_or(status, |(_, code, text)| Status::new(*code, *text))
 }
 
@@ -55,10 +55,10 @@ pub(super) fn with_bearer(mut request: Request<Body>) -> Request<Body> {
 }
 
 /// The keys that a call means.
-fn span(key: &Bytes, end: &Bytes) -> Result<Span, Status> {
+fn span(key: &Bytes, end: &Bytes) -> Result<KeyRange, Status> {
     match key.is_empty() {
         true => Err(Status::invalid_argument("etcdserver: key is not provided")),
-        false => Ok(Span { key: key.clone(), end: end.clone() }),
+        false => Ok(KeyRange { key: key.clone(), end: end.clone() }),
     }
 }
 
@@ -84,7 +84,7 @@ fn signed(number: u64) -> i64 {
 
 impl Api {
     fn newest(&self) -> Revision {
-        self.replica.look(|state| state.meta.rev)
+        self.replica.with_state(|state| state.meta.rev)
     }
 
     fn header(&self, revision: Revision) -> Option<ResponseHeader> {
@@ -93,7 +93,7 @@ impl Api {
             cluster_id: half.fold(0, |id, byte| id << 8 | u64::from(byte)),
             member_id: self.replica.id(),
             revision: signed(revision.0),
-            raft_term: self.replica.look(|state| state.meta.applied.term),
+            raft_term: self.replica.with_state(|state| state.meta.applied.term),
         })
     }
 }

@@ -11,7 +11,7 @@ use proto::etcdserverpb::watch_server::Watch;
 use proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use proto::mvccpb::event::EventType;
 use proto::{mvccpb, v1};
-use statemachine::keyspace::{KeyChange, Span};
+use statemachine::keyspace::{KeyChange, KeyRange};
 use statemachine::{Revision, State};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at};
@@ -19,23 +19,23 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{shown, signed};
-use crate::api::history::Unread;
-use crate::api::keyspace::{PROGRESS, with_history};
-use crate::api::people::Answers;
+use crate::api::history::HistoryReadError;
+use crate::api::keyspace::{PROGRESS_INTERVAL, with_history};
+use crate::api::people::ResponseStream;
 use crate::api::{Api, requests};
 use crate::people::Person;
 
 /// Messages that may wait for a slow client; the events themselves stay in the event ring.
 const BUFFER: usize = 16;
 /// Stands for all watches of a stream.
-const ALL: i64 = -1;
+const ALL_WATCHES: i64 = -1;
 
 #[tonic::async_trait]
 impl Watch for Api {
-    type WatchStream = Answers<WatchResponse>;
+    type WatchStream = ResponseStream<WatchResponse>;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> Result<Response<Self::WatchStream>, Status> {
-        let (person, asked) = requests::opened(request);
+        let (person, asked) = requests::split_caller(request);
         let (out, stream) = mpsc::channel(BUFFER);
         let mut watcher =
             Watcher { api: self.clone(), person: person.clone(), out: out.clone(), watches: BTreeMap::new(), next: 0 };
@@ -53,13 +53,13 @@ struct Watcher {
     api: Api,
     person: Option<Person>,
     out: mpsc::Sender<Result<WatchResponse, Status>>,
-    watches: BTreeMap<i64, Watched>,
+    watches: BTreeMap<i64, WatchState>,
     /// The id of the next watch.
     next: i64,
 }
 
-struct Watched {
-    span: Span,
+struct WatchState {
+    span: KeyRange,
     /// All changes up to this revision have been told.
     seen: Revision,
     request: WatchCreateRequest,
@@ -67,7 +67,7 @@ struct Watched {
     is_quiet: bool,
 }
 
-impl Watched {
+impl WatchState {
     fn wants(&self, change: &KeyChange) -> bool {
         let left_out = if change.now.is_some() { FilterType::Noput } else { FilterType::Nodelete };
         !self.request.filters().any(|filter| filter == left_out)
@@ -88,7 +88,7 @@ impl Watched {
 impl Watcher {
     async fn serve(&mut self, mut asked: Streaming<WatchRequest>) -> Result<(), Status> {
         let mut applied = self.api.replica.applied();
-        let mut progress = interval_at(Instant::now() + PROGRESS, PROGRESS);
+        let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         let mut may_ask = true;
         loop {
             applied.mark_unchanged();
@@ -113,7 +113,7 @@ impl Watcher {
                 Some(_) => self.say(WatchResponse { canceled: true, ..self.response(request.watch_id, covered) }).await,
                 None => Ok(()),
             },
-            Some(RequestUnion::ProgressRequest(_)) => self.say(self.response(ALL, covered)).await,
+            Some(RequestUnion::ProgressRequest(_)) => self.say(self.response(ALL_WATCHES, covered)).await,
             None => Ok(()),
         }
     }
@@ -123,8 +123,8 @@ impl Watcher {
         let from = u64::try_from(request.start_revision).ok().and_then(|from| from.checked_sub(1));
         // Without a key it is the first possible one.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
-        let span = Span { key, end: request.range_end.clone() };
-        let watched = Watched { span, seen: from.map_or(newest, Revision), request, is_quiet: true };
+        let span = KeyRange { key, end: request.range_end.clone() };
+        let watched = WatchState { span, seen: from.map_or(newest, Revision), request, is_quiet: true };
         let id = self.next;
         self.next += 1;
         self.watches.insert(id, watched);
@@ -141,7 +141,7 @@ impl Watcher {
             let compact_revision = signed(floor.0 + 1);
             self.say(WatchResponse { canceled: true, compact_revision, ..self.response(id, newest) }).await?;
         }
-        let changes = self.api.mending(|| ready(self.changes(&state))).await?;
+        let changes = self.api.read_with_repair(|| ready(self.changes(&state))).await?;
         drop(state);
         for ((id, rev), events) in changes {
             self.say(WatchResponse { events, ..self.response(id, rev) }).await?;
@@ -156,7 +156,7 @@ impl Watcher {
     }
 
     /// The events of each watch and revision.
-    fn changes(&self, state: &State) -> Result<BTreeMap<(i64, Revision), Vec<mvccpb::Event>>, Unread> {
+    fn changes(&self, state: &State) -> Result<BTreeMap<(i64, Revision), Vec<mvccpb::Event>>, HistoryReadError> {
         with_history(state, &self.api.image(), self.person.as_ref(), |keyspace| {
             let mut changes: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for (id, watched) in &self.watches {

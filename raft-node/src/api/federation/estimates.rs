@@ -8,13 +8,13 @@ use statemachine::record::{Job, Phase};
 use statemachine::{JobId, State, Token};
 use tonic::Status;
 
-use super::links::{BRIEF, Link};
+use super::links::{INTERACTIVE_TIMEOUT, PartnerLink};
 use super::partners::{GUEST, stand_in};
 use crate::api::{Api, spec};
-use crate::raft::made::Made;
+use crate::raft::made::SubmittedJob;
 
 /// Partners that a person's question about one job goes to.
-const ASKED: usize = 5;
+const MAX_QUERIED_PARTNERS: usize = 5;
 
 /// The job or array that an id waits as.
 fn waiter(state: &State, id: JobId) -> Option<(JobId, &Job)> {
@@ -37,7 +37,7 @@ pub(super) fn needs(state: &State, id: JobId) -> Option<v1::EstimateRequest> {
     (waits && !is_local).then_some(needs)
 }
 
-pub(super) async fn ask(link: Link, needs: v1::EstimateRequest) -> v1::StartElsewhere {
+pub(super) async fn request_estimate(link: PartnerLink, needs: v1::EstimateRequest) -> v1::StartElsewhere {
     let estimate = async {
         let _turn = link.asking.lock().await;
         let request = v1::EstimateRequest { proof: link.proof.clone(), ..needs };
@@ -46,7 +46,7 @@ pub(super) async fn ask(link: Link, needs: v1::EstimateRequest) -> v1::StartElse
     let answer = match link.is_silent() {
         true => Err("it is silent".to_owned()),
         false => {
-            tokio::time::timeout(BRIEF.call, estimate).await.unwrap_or(Err("it did not answer in time".to_owned()))
+            tokio::time::timeout(INTERACTIVE_TIMEOUT.call, estimate).await.unwrap_or(Err("it did not answer in time".to_owned()))
         }
     };
     let start = answer.unwrap_or_else(|trouble| v1::StartElsewhere { trouble, ..Default::default() });
@@ -55,18 +55,18 @@ pub(super) async fn ask(link: Link, needs: v1::EstimateRequest) -> v1::StartElse
 
 impl Api {
     /// Why a job can't run on the machines that there are, here and where it may go; empty if it can, or nothing is known.
-    pub(in crate::api) fn hopeless(&self, made: &Made) -> String {
-        let (here, job) = (self.hopeless.why(&self.replica, made), made.job());
+    pub(in crate::api) fn hopeless(&self, made: &SubmittedJob) -> String {
+        let (here, job) = (self.hopeless.infeasible_reason(&self.replica, made), made.job());
         let Some(abroad) = job.spec.abroad() else { return here };
         let (shape, must_leave) = (&job.spec.shape, job.holds.elsewhere);
         if here.is_empty() && !must_leave {
             return here;
         }
         let types: Vec<String> =
-            self.replica.look(|state| shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect());
+            self.replica.with_state(|state| shape.gpu_types.iter().map(|id| state.gpu_type_name(*id).to_owned()).collect());
         let named = self.links().into_iter().filter(|link| abroad.names(&link.name));
-        let barred = |link: Link| {
-            let bar = link.bars(abroad, shape.gpus().into(), &types).filter(|_| !link.is_silent())?;
+        let barred = |link: PartnerLink| {
+            let bar = link.lending_obstacle(abroad, shape.gpus().into(), &types).filter(|_| !link.is_silent())?;
             Some(format!("{}: {bar}", link.name))
         };
         let Some(bars) = named.map(barred).collect::<Option<Vec<_>>>() else { return String::new() };
@@ -75,7 +75,7 @@ impl Api {
             true => None,
             false => Some(here),
         };
-        here.into_iter().chain(bars.into_iter().take(ASKED)).collect::<Vec<_>>().join("; ")
+        here.into_iter().chain(bars.into_iter().take(MAX_QUERIED_PARTNERS)).collect::<Vec<_>>().join("; ")
     }
 
     /// For `ares why`: the start where the job is lent, or else in the partners with the most free GPUs for it.
@@ -87,17 +87,17 @@ impl Api {
         if let Some(loan) = job.loan().filter(|loan| loan.seen.is_some()) {
             let mut links = self.tried_links().await?.into_iter();
             let Some(link) = links.find(|link| link.name == loan.cluster) else { return Ok(reply(Vec::new())) };
-            return Ok(reply(vec![ask(link, v1::EstimateRequest { loan: loan.id.0, ..Default::default() }).await]));
+            return Ok(reply(vec![request_estimate(link, v1::EstimateRequest { loan: loan.id.0, ..Default::default() }).await]));
         }
         let Some(needs) = needs(&state, id) else { return Ok(reply(Vec::new())) };
         let types = needs.shape.as_ref().map_or(&[][..], |shape| &shape.gpu_types);
-        let bar = |link: &Link| link.bars(abroad?, u64::from(job.spec.shape.gpus()), types);
+        let bar = |link: &PartnerLink| link.lending_obstacle(abroad?, u64::from(job.spec.shape.gpus()), types);
         let mut links = self.tried_links().await?;
         links.retain(|link| abroad.is_none_or(|abroad| abroad.names(&link.name)));
         links.sort_by_cached_key(|link| (link.is_silent(), bar(link), Reverse(link.prospect().free_gpus(types))));
-        links.truncate(ASKED);
+        links.truncate(MAX_QUERIED_PARTNERS);
         let bars: Vec<Option<String>> = links.iter().map(|link| bar(link).filter(|_| !link.is_silent())).collect();
-        let asks: Vec<_> = links.into_iter().map(|link| ask(link, needs.clone())).collect();
+        let asks: Vec<_> = links.into_iter().map(|link| request_estimate(link, needs.clone())).collect();
         let mut starts = join_all(asks).await;
         for (start, bar) in starts.iter_mut().zip(bars) {
             if let Some(trouble) = bar {
@@ -116,9 +116,9 @@ impl Api {
     }
 
     /// The start here of a partner's guest, or of a job that would become one.
-    pub(super) async fn estimated(
+    pub(super) async fn estimate_guest_start(
         &self,
-        link: &Link,
+        link: &PartnerLink,
         request: v1::EstimateRequest,
     ) -> Result<v1::StartElsewhere, Status> {
         let v1::EstimateRequest { shape, limit_ms, devices, needs_container, loan, proof: _ } = request;

@@ -7,36 +7,36 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use scheduling::Cache;
-use scheduling::abroad::{self, Estimate, Party, Prospect};
+use scheduling::abroad::{self, Estimate, SpilloverGroup, CandidatePartner};
 use statemachine::federation::Federate;
 use statemachine::loans::Lend;
 use statemachine::{JobId, State};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::estimates::{ask, needs};
-use super::links::Link;
+use super::estimates::{request_estimate, needs};
+use super::links::PartnerLink;
 use super::people::depart;
 use crate::api::Api;
 use crate::leader::LeaderContext;
 use crate::leader::duties::ACTOR;
-use crate::leader::keeper::UNHEARD_MS;
+use crate::leader::keeper::HEARTBEAT_TIMEOUT_MS;
 
 /// Between two rounds of the loops, and two ledgers with open loans.
-const ROUND: Duration = Duration::from_millis(250);
+const ACTIVE_INTERVAL: Duration = Duration::from_millis(250);
 /// Between two ledgers without loans, and after one that failed.
-const IDLE: Duration = Duration::from_secs(5);
-const AGAIN: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A loop rests so many times as long as its work took.
-const REST: u32 = 4;
+const PAUSE_FACTOR: u32 = 4;
 /// Parties that are asked for in one round.
-const PARTIES: usize = 4;
+const MAX_PARTIES_PER_ROUND: usize = 4;
 /// The longest time for which a job stays after partners have declined it again and again.
-const LONGEST_REST: Duration = Duration::from_secs(64);
+const MAX_LENDING_BACKOFF: Duration = Duration::from_secs(64);
 
 /// What the loop that lends remembers.
 #[derive(Default)]
-struct Rounds {
+struct LendingState {
     count: usize,
     cache: Cache,
     /// Jobs that were lent lately: when, and for how long each stays here if it comes back.
@@ -45,13 +45,13 @@ struct Rounds {
 
 impl Api {
     /// Whenever this replica leads and has partners, without end.
-    pub(in crate::api) async fn deal_with_partners(self) {
+    pub(in crate::api) async fn run_lending(self) {
         loop {
-            sleep(AGAIN).await;
-            let context = self.board.context().filter(|_| self.replica.look(|state| !state.partners.is_empty()));
+            sleep(RETRY_DELAY).await;
+            let context = self.board.context().filter(|_| self.replica.with_state(|state| !state.partners.is_empty()));
             let Some(context) = context else { continue };
             tokio::select! {
-                () = context.over() => {}
+                () = context.term_ended() => {}
                 () = self.keep_settling(&context) => {}
                 () = self.keep_lending(&context) => {}
             }
@@ -61,10 +61,10 @@ impl Api {
     /// Until there is no partner.
     async fn keep_settling(&self, context: &Arc<LeaderContext>) {
         let (mut tasks, mut running) = (JoinSet::new(), BTreeMap::new());
-        while self.replica.look(|state| !state.partners.is_empty()) {
+        while self.replica.with_state(|state| !state.partners.is_empty()) {
             while tasks.try_join_next().is_some() {}
             running.retain(|_, task: &mut tokio::task::AbortHandle| !task.is_finished());
-            for Link { name, .. } in self.links() {
+            for PartnerLink { name, .. } in self.links() {
                 let settle = || tasks.spawn(self.clone().settle_with(context.clone(), name.clone()));
                 running.entry(name.clone()).or_insert_with(settle);
             }
@@ -76,7 +76,7 @@ impl Api {
                 // It is due again in the next round.
                 let _ = self.commit_in(context, ACTOR.to_owned(), change).await;
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -87,23 +87,23 @@ impl Api {
             let sent = self.send_ledger(&context, &link).await;
             link.note_ledger(sent.as_ref().err(), began.elapsed());
             if link.partner.is_leaving
-                && !self.replica.look(|state| state.has_dealings(&name))
+                && !self.replica.with_state(|state| state.has_dealings(&name))
                 && self.commit_in(&context, ACTOR.to_owned(), Federate::Leave { name: name.clone() }).await.is_ok()
             {
                 depart(&link.client, link.proof.clone()).await;
             }
-            let pause = sent.map_or(AGAIN, |has_loans| if has_loans { ROUND } else { IDLE });
+            let pause = sent.map_or(RETRY_DELAY, |has_loans| if has_loans { ACTIVE_INTERVAL } else { IDLE_INTERVAL });
             // New loans don't wait for the end of it.
             let _ = tokio::time::timeout(pause, link.has_offers.notified()).await;
         }
     }
 
     async fn keep_lending(&self, context: &LeaderContext) {
-        let mut rounds = Rounds::default();
+        let mut rounds = LendingState::default();
         loop {
             let state = self.state_now();
             let pause = match state.index.leavers.is_empty() {
-                true => ROUND,
+                true => ACTIVE_INTERVAL,
                 false => self.lend(context, state, &mut rounds).await,
             };
             sleep(pause).await;
@@ -111,48 +111,48 @@ impl Api {
     }
 
     /// Returns the time until the next round.
-    async fn lend(&self, context: &LeaderContext, state: State, rounds: &mut Rounds) -> Duration {
-        let links: Vec<Link> = self.links().into_iter().filter(Link::takes_guests).collect();
-        let partners: Vec<Prospect> = links.iter().map(Link::prospect).collect();
+    async fn lend(&self, context: &LeaderContext, state: State, rounds: &mut LendingState) -> Duration {
+        let links: Vec<PartnerLink> = self.links().into_iter().filter(PartnerLink::takes_guests).collect();
+        let partners: Vec<CandidatePartner> = links.iter().map(PartnerLink::prospect).collect();
         if partners.is_empty() {
-            return AGAIN;
+            return RETRY_DELAY;
         }
         let began = Instant::now();
         let mut parties = self.parties(context, &state, rounds).await;
-        let rest = began.elapsed() * REST;
-        let first = (rounds.count * PARTIES).checked_rem(parties.len()).unwrap_or(0);
+        let rest = began.elapsed() * PAUSE_FACTOR;
+        let first = (rounds.count * MAX_PARTIES_PER_ROUND).checked_rem(parties.len()).unwrap_or(0);
         parties.rotate_left(first);
         rounds.count += 1;
-        let mut pause = AGAIN;
-        for party in parties.iter().take(PARTIES) {
+        let mut pause = RETRY_DELAY;
+        for party in parties.iter().take(MAX_PARTIES_PER_ROUND) {
             let Some((link, lends)) = self.lends_of(&state, party, (&links, &partners)).await else { continue };
             // The next task of an array is another job.
             let is_plain = |job: &JobId| state.jobs.get(job).is_some_and(|job| job.value.array().is_none());
             for job in lends.iter().map(|lend| lend.job).filter(is_plain) {
-                let rest = rounds.lent.get(&job).map_or(AGAIN, |(_, rest)| (*rest * 2).min(LONGEST_REST));
+                let rest = rounds.lent.get(&job).map_or(RETRY_DELAY, |(_, rest)| (*rest * 2).min(MAX_LENDING_BACKOFF));
                 rounds.lent.insert(job, (Instant::now(), rest));
             }
             if self.commit_in(context, ACTOR.to_owned(), Federate::Lend(lends)).await.is_ok() {
                 link.has_offers.notify_one();
-                pause = ROUND;
+                pause = ACTIVE_INTERVAL;
             }
         }
         pause.max(rest)
     }
 
-    async fn parties(&self, context: &LeaderContext, state: &State, rounds: &mut Rounds) -> Vec<Party> {
-        rounds.lent.retain(|_, (at, _)| at.elapsed() < 4 * LONGEST_REST);
+    async fn parties(&self, context: &LeaderContext, state: &State, rounds: &mut LendingState) -> Vec<SpilloverGroup> {
+        rounds.lent.retain(|_, (at, _)| at.elapsed() < 4 * MAX_LENDING_BACKOFF);
         let mut outlook = None;
         // A new leader does not know yet which of its machines are there.
-        let knows_machines = context.now_ms() > UNHEARD_MS || context.unusable(state).is_empty();
-        if knows_machines && abroad::needs_outlook(state) {
-            let (state, unheard, mut cache) = (state.clone(), self.unheard(state), std::mem::take(&mut rounds.cache));
+        let knows_machines = context.now_ms() > HEARTBEAT_TIMEOUT_MS || context.unusable(state).is_empty();
+        if knows_machines && abroad::needs_forecast(state) {
+            let (state, unheard, mut cache) = (state.clone(), self.silent_nodes(state), std::mem::take(&mut rounds.cache));
             let planned = tokio::task::spawn_blocking(move || (abroad::outlook(&state, &mut cache, &unheard), cache));
             if let Ok((made, cache)) = planned.await {
                 (outlook, rounds.cache) = (Some(made), cache);
             }
         }
-        abroad::parties(state, outlook.as_ref(), |job| {
+        abroad::spillover_groups(state, outlook.as_ref(), |job| {
             rounds.lent.get(&job).is_some_and(|(at, rest)| at.elapsed() < *rest)
         })
     }
@@ -161,20 +161,20 @@ impl Api {
     async fn lends_of<'a>(
         &self,
         state: &State,
-        party: &Party,
-        (links, partners): (&'a [Link], &[Prospect]),
-    ) -> Option<(&'a Link, Vec<Lend>)> {
+        party: &SpilloverGroup,
+        (links, partners): (&'a [PartnerLink], &[CandidatePartner]),
+    ) -> Option<(&'a PartnerLink, Vec<Lend>)> {
         let needs = needs(state, *party.jobs.first()?)?;
         let link = |name: &str| links.iter().find(|link| link.name == name);
         // An estimate must count the jobs that are on their way there.
         let now = self.replica.state();
-        let has_answered = |link: &&Link| now.loans_to(link.partner.cluster).all(|(_, _, loan)| loan.seen.is_some());
-        let asked = party.to_ask(partners, RandomState::new().hash_one(()));
+        let has_answered = |link: &&PartnerLink| now.loans_to(link.partner.cluster).all(|(_, _, loan)| loan.seen.is_some());
+        let asked = party.partners_to_query(partners, RandomState::new().hash_one(()));
         let asked = asked.into_iter().filter_map(|partner| Some((partner, link(&partner.name).filter(has_answered)?)));
-        let (asked, asks): (Vec<&Prospect>, Vec<_>) =
-            asked.map(|(partner, link)| (partner, ask(link.clone(), needs.clone()))).unzip();
+        let (asked, asks): (Vec<&CandidatePartner>, Vec<_>) =
+            asked.map(|(partner, link)| (partner, request_estimate(link.clone(), needs.clone()))).unzip();
         let answers = asked.into_iter().zip(join_all(asks).await).filter(|(_, start)| start.trouble.is_empty());
-        let answers: Vec<(&Prospect, Estimate)> = answers
+        let answers: Vec<(&CandidatePartner, Estimate)> = answers
             .map(|(partner, start)| (partner, Estimate { start_ms: start.latest_ms, free_gpus: start.free_gpus }))
             .collect();
         let choice = party.choose(partners, &answers)?;

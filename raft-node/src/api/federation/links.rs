@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use proto::{Client, Identity, Patience, error, reason, v1};
-use scheduling::abroad::{Prospect, Stock};
+use scheduling::abroad::{CandidatePartner, GpuSupply};
 use statemachine::State;
 use statemachine::federation::Federate;
-use statemachine::record::{Abroad, Partner};
+use statemachine::record::{FederationPolicy, Partner};
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tonic::Status;
@@ -18,21 +18,21 @@ use trust::{Ca, Tls};
 use super::{check_alike, summary};
 use crate::api::Api;
 
-const TOLD_EVERY: Duration = Duration::from_secs(5);
-const SILENT_AFTER: Duration = Duration::from_secs(15);
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(5);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough for a replica that does not answer and a handshake around the globe with the next.
-const PATIENCE: Patience = Patience { call: Duration::from_secs(4), attempt: Duration::from_secs(2) };
+const CALL_TIMEOUT: Patience = Patience { call: Duration::from_secs(4), attempt: Duration::from_secs(2) };
 /// For a call that a person waits for.
-pub(super) const BRIEF: Patience = Patience { call: Duration::from_secs(2), attempt: Duration::from_secs(2) };
+pub(super) const INTERACTIVE_TIMEOUT: Patience = Patience { call: Duration::from_secs(2), attempt: Duration::from_secs(2) };
 /// For the output of a job, which the partner gets from an agent. Clients wait for 10 s.
-const PATIENT: Patience = Patience { call: Duration::from_secs(8), attempt: Duration::from_secs(8) };
+const OUTPUT_TIMEOUT: Patience = Patience { call: Duration::from_secs(8), attempt: Duration::from_secs(8) };
 
 /// By the partner's cluster id. Clones share them.
 #[derive(Clone, Default)]
-pub struct Links(Arc<Mutex<BTreeMap<[u8; 16], Link>>>);
+pub struct PartnerLinks(Arc<Mutex<BTreeMap<[u8; 16], PartnerLink>>>);
 
 #[derive(Clone)]
-pub(super) struct Link {
+pub(super) struct PartnerLink {
     pub name: String,
     pub partner: Partner,
     pub client: Client,
@@ -41,11 +41,11 @@ pub(super) struct Link {
     pub asking: Arc<tokio::sync::Mutex<()>>,
     /// Notified when jobs were lent to it.
     pub has_offers: Arc<Notify>,
-    news: Arc<Mutex<News>>,
+    news: Arc<Mutex<LinkStatus>>,
 }
 
 #[derive(Default)]
-struct News {
+struct LinkStatus {
     heard: Option<(v1::ClusterSummary, Instant)>,
     /// When the last call to it ended.
     called: Option<Instant>,
@@ -54,9 +54,9 @@ struct News {
     settled: Option<Result<(Instant, Duration), String>>,
 }
 
-impl News {
+impl LinkStatus {
     fn is_silent(&self, now: Instant) -> bool {
-        self.heard.as_ref().is_none_or(|(_, at)| now.duration_since(*at) >= SILENT_AFTER)
+        self.heard.as_ref().is_none_or(|(_, at)| now.duration_since(*at) >= SILENCE_TIMEOUT)
     }
 
     /// Whether the summary was taken. One of a deposed leader, or of the life before a restore, counts only once the newer
@@ -75,13 +75,13 @@ impl News {
 pub(super) fn client(cluster: &[u8; 16], addresses: Vec<String>, ca: &str) -> Result<Client, Status> {
     let wrong = |what: String| error::refusal(reason::INVALID_ARGUMENT, what);
     let ca = (!ca.is_empty()).then(|| ca.parse::<Ca>()).transpose().map_err(wrong)?;
-    let tls = ca.map(Tls::of_client).transpose().map_err(|error| wrong(error.to_string()))?;
+    let tls = ca.map(Tls::for_client).transpose().map_err(|error| wrong(error.to_string()))?;
     let identity = Identity::new(&trust::hex(cluster), "").map_err(|error| wrong(error.to_string()))?;
-    Ok(Client::new(addresses, identity.trusting(tls)).with_patience(PATIENCE))
+    Ok(Client::new(addresses, identity.trusting(tls)).with_patience(CALL_TIMEOUT))
 }
 
-impl Link {
-    fn new(own: &str, name: &str, partner: &Partner, former: Option<&Link>) -> Result<Self, Status> {
+impl PartnerLink {
+    fn new(own: &str, name: &str, partner: &Partner, former: Option<&PartnerLink>) -> Result<Self, Status> {
         let told = partner.place.addresses.iter().filter(|address| !partner.given.contains(address));
         let addresses = partner.given.iter().chain(told).cloned().collect();
         let former = former.filter(|former| former.partner.key == partner.key);
@@ -101,7 +101,7 @@ impl Link {
         })
     }
 
-    fn news(&self) -> MutexGuard<'_, News> {
+    fn news(&self) -> MutexGuard<'_, LinkStatus> {
         self.news.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -109,8 +109,8 @@ impl Link {
         self.news().is_silent(Instant::now())
     }
 
-    pub fn patient(&self) -> Client {
-        self.client.with_patience(PATIENT)
+    pub fn output_client(&self) -> Client {
+        self.client.with_patience(OUTPUT_TIMEOUT)
     }
 
     pub fn note_ledger(&self, trouble: Option<&String>, took: Duration) {
@@ -120,13 +120,13 @@ impl Link {
     /// Whether jobs may be lent to it now. Its last statement has told its life, which an offer must name.
     pub fn takes_guests(&self) -> bool {
         let (news, now) = (self.news(), Instant::now());
-        let is_settled = matches!(news.settled, Some(Ok((at, _))) if now.duration_since(at) < SILENT_AFTER);
+        let is_settled = matches!(news.settled, Some(Ok((at, _))) if now.duration_since(at) < SILENCE_TIMEOUT);
         let takes = news.heard.as_ref().is_some_and(|(summary, _)| summary.takes_guests);
         takes && is_settled && !news.is_silent(now) && !self.partner.is_leaving
     }
 
     /// What keeps a job with so many GPUs from this partner, as far as its summary tells.
-    pub fn bars(&self, abroad: &Abroad, gpus: u64, types: &[String]) -> Option<String> {
+    pub fn lending_obstacle(&self, abroad: &FederationPolicy, gpus: u64, types: &[String]) -> Option<String> {
         if self.partner.is_leaving {
             return Some("the partnership is ending".to_owned());
         }
@@ -134,15 +134,15 @@ impl Link {
         let fitting = stock.iter().filter(|stock| types.is_empty() || types.contains(&stock.gpu_type));
         let all = fitting.fold(0u64, |sum, stock| sum.saturating_add(stock.all));
         let lacks = || (all < gpus).then(|| format!("it has {all} such GPUs, the job needs {gpus}"));
-        self.prospect().bars(abroad, (gpus > 0).then_some(types)).or_else(lacks)
+        self.prospect().unmet_condition(abroad, (gpus > 0).then_some(types)).or_else(lacks)
     }
 
-    pub fn prospect(&self) -> Prospect {
+    pub fn prospect(&self) -> CandidatePartner {
         let news = self.news();
         let told = news.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
-        let stock = |v1::GpuStock { gpu_type, free, price, all: _ }| Stock { gpu_type, free, price };
+        let stock = |v1::GpuStock { gpu_type, free, price, all: _ }| GpuSupply { gpu_type, free, price };
         let took = news.settled.as_ref().and_then(|settled| settled.as_ref().ok()).map(|(_, took)| *took);
-        Prospect {
+        CandidatePartner {
             name: self.name.clone(),
             region: told.region,
             gpus: told.gpus.into_iter().map(stock).collect(),
@@ -152,11 +152,11 @@ impl Link {
     }
 
     /// This cluster's summary as this partner gets it.
-    pub fn told(&self, own: v1::ClusterSummary) -> v1::ClusterSummary {
+    pub fn outgoing_summary(&self, own: v1::ClusterSummary) -> v1::ClusterSummary {
         v1::ClusterSummary { takes_guests: self.partner.hosting(&self.name).is_ok(), ..own }
     }
 
-    pub fn known(&self, state: &State) -> v1::KnownCluster {
+    pub fn to_proto(&self, state: &State) -> v1::KnownCluster {
         let news = self.news();
         let told = news.heard.as_ref().map(|(summary, _)| summary.clone()).unwrap_or_default();
         let (cluster_id, addresses) = (trust::hex(&self.partner.cluster), self.partner.place.addresses.clone());
@@ -178,46 +178,46 @@ impl Link {
 
 impl Api {
     /// One for each partner, by name.
-    pub(super) fn links(&self) -> Vec<Link> {
+    pub(super) fn links(&self) -> Vec<PartnerLink> {
         let mut links = self.links.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let partners = self.replica.look(|state| state.partners.clone());
+        let partners = self.replica.with_state(|state| state.partners.clone());
         let link = |(name, partner): (&String, &Partner)| match links.get(&partner.cluster) {
             Some(known) if known.partner == *partner && known.name == *name => Some(known.clone()),
-            former => Link::new(&self.cluster, name, partner, former).ok(),
+            former => PartnerLink::new(&self.cluster, name, partner, former).ok(),
         };
-        let all: Vec<Link> = partners.iter().filter_map(link).collect();
+        let all: Vec<PartnerLink> = partners.iter().filter_map(link).collect();
         *links = all.iter().map(|link| (link.partner.cluster, link.clone())).collect();
         all
     }
 
-    pub(super) fn link(&self, name: &str) -> Option<Link> {
-        self.link_to(self.replica.look(|state| Some(state.partners.get(&name.to_owned())?.cluster))?)
+    pub(super) fn link(&self, name: &str) -> Option<PartnerLink> {
+        self.link_to(self.replica.with_state(|state| Some(state.partners.get(&name.to_owned())?.cluster))?)
     }
 
-    pub(super) fn link_to(&self, cluster: [u8; 16]) -> Option<Link> {
+    pub(super) fn link_to(&self, cluster: [u8; 16]) -> Option<PartnerLink> {
         let mut links = self.links.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let partners = self.replica.look(|state| state.partners.clone());
+        let partners = self.replica.with_state(|state| state.partners.clone());
         let (name, partner) = partners.iter().find(|(_, partner)| partner.cluster == cluster)?;
-        let link = Link::new(&self.cluster, name, partner, links.get(&cluster)).ok()?;
+        let link = PartnerLink::new(&self.cluster, name, partner, links.get(&cluster)).ok()?;
         links.insert(cluster, link.clone());
         Some(link)
     }
 
     /// All of them, once each partner has had its chance to be heard by this leader.
-    pub(super) async fn tried_links(&self) -> Result<Vec<Link>, Status> {
+    pub(super) async fn tried_links(&self) -> Result<Vec<PartnerLink>, Status> {
         self.context()?;
         let links = self.links();
-        let is_untried = |link: &&Link| {
+        let is_untried = |link: &&PartnerLink| {
             let called = link.news().called;
-            link.is_silent() && called.is_none_or(|at| at.elapsed() >= SILENT_AFTER)
+            link.is_silent() && called.is_none_or(|at| at.elapsed() >= SILENCE_TIMEOUT)
         };
         self.tell_all(links.iter().filter(is_untried).collect()).await;
         Ok(links)
     }
 
     /// Trades summaries with all partners whenever this replica leads, without end.
-    pub(in crate::api) async fn tell_partners(self) {
-        let mut turns = tokio::time::interval(TOLD_EVERY);
+    pub(in crate::api) async fn send_summaries(self) {
+        let mut turns = tokio::time::interval(SUMMARY_INTERVAL);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             turns.tick().await;
@@ -227,7 +227,7 @@ impl Api {
         }
     }
 
-    pub(super) async fn tell_all(&self, links: Vec<&Link>) {
+    pub(super) async fn tell_all(&self, links: Vec<&PartnerLink>) {
         if links.is_empty() {
             return;
         }
@@ -239,7 +239,7 @@ impl Api {
         join_all(calls).await;
     }
 
-    async fn tell_one(&self, link: &Link, own: &v1::ClusterSummary) {
+    async fn tell_one(&self, link: &PartnerLink, own: &v1::ClusterSummary) {
         let trouble = self.trade(link, own).await.err().unwrap_or_default();
         let mut news = link.news();
         match (news.trouble.is_empty(), trouble.is_empty()) {
@@ -250,20 +250,20 @@ impl Api {
         (news.called, news.trouble) = (Some(Instant::now()), trouble);
     }
 
-    async fn trade(&self, link: &Link, own: &v1::ClusterSummary) -> Result<(), String> {
+    async fn trade(&self, link: &PartnerLink, own: &v1::ClusterSummary) -> Result<(), String> {
         let text = |refusal: Status| refusal.message().to_owned();
         check_alike(&own.ca, &link.partner.place.ca).map_err(|_| BECAME_SECURE.to_owned())?;
-        let request = v1::TellRequest { proof: link.proof.clone(), summary: Some(link.told(own.clone())) };
+        let request = v1::TellRequest { proof: link.proof.clone(), summary: Some(link.outgoing_summary(own.clone())) };
         let theirs = link.client.tell(request).await.map_err(|error| error.to_string())?;
-        self.hear(link, Some(theirs)).await.map_err(text)
+        self.record_summary(link, Some(theirs)).await.map_err(text)
     }
 
     /// Takes a summary that is proven to be this partner's, and follows its replicas and its CA.
-    pub(super) async fn hear(&self, link: &Link, summary: Option<v1::ClusterSummary>) -> Result<(), Status> {
-        let (summary, place) = summary::accepted(summary)?;
+    pub(super) async fn record_summary(&self, link: &PartnerLink, summary: Option<v1::ClusterSummary>) -> Result<(), Status> {
+        let (summary, place) = summary::validate_summary(summary)?;
         check_alike(&link.partner.place.ca, &place.ca)?;
         let (cluster, is_taken) = (link.partner.cluster, link.news().take(summary, Instant::now()));
-        if is_taken && (place != link.partner.place || self.replica.look(|state| state.awaits_partner(&cluster))) {
+        if is_taken && (place != link.partner.place || self.replica.with_state(|state| state.awaits_partner(&cluster))) {
             self.commit(None, actor(&link.name), Federate::Heard { cluster, place }.into()).await?;
         }
         Ok(())
@@ -286,14 +286,14 @@ mod tests {
         let summary = |(generation, position)| v1::ClusterSummary { generation, position, ..Default::default() };
         let now = Instant::now();
         for order in [[(0, 9), (1, 2), (1, 3)], [(1, 3), (0, 9), (1, 2)], [(1, 2), (1, 3), (0, 9)]] {
-            let mut news = News::default();
+            let mut news = LinkStatus::default();
             assert!(news.is_silent(now));
             for age in order {
                 news.take(summary(age), now);
             }
             assert_eq!(news.heard, Some((summary((1, 3)), now)));
-            assert!(!news.take(summary((0, 9)), now + TOLD_EVERY) && !news.is_silent(now + TOLD_EVERY));
-            assert!(news.is_silent(now + SILENT_AFTER) && news.take(summary((0, 9)), now + SILENT_AFTER));
+            assert!(!news.take(summary((0, 9)), now + SUMMARY_INTERVAL) && !news.is_silent(now + SUMMARY_INTERVAL));
+            assert!(news.is_silent(now + SILENCE_TIMEOUT) && news.take(summary((0, 9)), now + SILENCE_TIMEOUT));
         }
     }
 }

@@ -12,7 +12,7 @@ mod settling;
 mod summary;
 mod wire;
 
-pub(super) use links::Links;
+pub(super) use links::PartnerLinks;
 use proto::{error, reason};
 use statemachine::record::PairKey;
 use tonic::Status;

@@ -11,9 +11,9 @@ use statemachine::record::{Job, Phase, Task};
 use statemachine::{JobId, NodeId, State, TaskKey, Token};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::links::Link;
+use super::links::PartnerLink;
 use crate::api::Api;
-use crate::api::history::Unread;
+use crate::api::history::HistoryReadError;
 
 fn missing(what: impl Into<String>) -> Status {
     error::refusal(reason::NOT_FOUND, what.into())
@@ -24,7 +24,7 @@ fn not_passed_on<T>() -> Result<T, Status> {
 }
 
 /// A refusal of the partner or its agent keeps its code, which tells the client whether to wait.
-fn passed_on(link: &Link, error: proto::Error) -> Status {
+fn passed_on(link: &PartnerLink, error: proto::Error) -> Status {
     match error {
         proto::Error::Refused { code, message, .. } => Status::new(code, message),
         other => Status::unavailable(format!("cluster {}: {other}", link.name)),
@@ -34,7 +34,7 @@ fn passed_on(link: &Link, error: proto::Error) -> Status {
 impl Api {
     /// From memory or history.
     async fn with_task(&self, state: &State, id: JobId) -> Result<(Job, Option<Task>), Status> {
-        let find = || -> Result<_, Unread> {
+        let find = || -> Result<_, HistoryReadError> {
             if let Some(job) = state.jobs.get(&id) {
                 let task = state.tasks.get(&TaskKey::only(id));
                 return Ok((job.value.clone(), task.map(|task| task.value.clone())));
@@ -42,7 +42,7 @@ impl Api {
             let row = self.image()?.history(state, id)?.ok_or_else(|| missing(format!("there is no job {id}")))?;
             Ok((row.job.value.clone(), row.task.as_ref().map(|task| task.value.clone())))
         };
-        self.mending(|| ready(find())).await
+        self.read_with_repair(|| ready(find())).await
     }
 
     /// Home's side: the partner that has the attempt with this token, and what it calls that attempt.
@@ -51,7 +51,7 @@ impl Api {
         request: &Request<T>,
         token: u64,
         permit: Option<&v1::Permit>,
-    ) -> Result<(Link, Option<v1::GuestMachine>, u64), Status> {
+    ) -> Result<(PartnerLink, Option<v1::GuestMachine>, u64), Status> {
         let named = request.metadata().get(abroad::HEADER).and_then(|named| abroad::read(named.to_str().ok()?));
         let (job_id, nth) = named.ok_or_else(|| missing("this is a replica, and no machine's agent"))?;
         self.check_permit(permit, token)?;
@@ -77,7 +77,7 @@ impl Api {
         token: u64,
     ) -> Result<(Transport, Option<v1::Permit>), Status> {
         let v1::GuestMachine { proof, guest_id, job_id, nth } = machine.unwrap_or_default();
-        let link = self.proven(proof).await?;
+        let link = self.authenticate_partner(proof).await?;
         let state = self.replica.state();
         let (job, task) = self.with_task(&state, JobId(guest_id)).await?;
         let is_theirs =
@@ -120,7 +120,7 @@ impl v1::agent_logs_server::AgentLogs for Api {
         let asked = request.get_ref();
         let (link, machine, token) = self.lent(&request, asked.token, asked.permit.as_ref()).await?;
         let read = Some(v1::ReadLogRequest { token, permit: None, ..request.into_inner() });
-        let chunks = link.patient().read_guest_log(v1::ReadGuestLogRequest { machine, read }).await;
+        let chunks = link.output_client().read_guest_log(v1::ReadGuestLogRequest { machine, read }).await;
         chunks.map(Response::new).map_err(|error| passed_on(&link, error))
     }
 
@@ -153,7 +153,7 @@ impl v1::agent_files_server::AgentFiles for Api {
         let asked = request.get_ref();
         let (link, machine, token) = self.lent(&request, asked.token, asked.permit.as_ref()).await?;
         let fetch = Some(v1::FetchFilesRequest { token, permit: None, ..request.into_inner() });
-        let pieces = link.patient().fetch_guest_files(v1::FetchGuestFilesRequest { machine, fetch }).await;
+        let pieces = link.output_client().fetch_guest_files(v1::FetchGuestFilesRequest { machine, fetch }).await;
         pieces.map(Response::new).map_err(|error| passed_on(&link, error))
     }
 

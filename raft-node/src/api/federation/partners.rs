@@ -6,10 +6,10 @@ use statemachine::federation::Federate;
 use statemachine::record::{Partner, Role};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::links::{BECAME_SECURE, Link, actor};
+use super::links::{BECAME_SECURE, PartnerLink, actor};
 use super::{check_alike, pair_key, sixteen, summary};
 use crate::api::Api;
-use crate::people::{By, Person};
+use crate::people::{AuthMethod, Person};
 
 /// The user for which a partner's job is estimated, if its jobs have no account here.
 pub(super) const GUEST: &str = "guest";
@@ -21,7 +21,7 @@ pub(super) fn stand_in(job: v1::JobSpec) -> v1::JobSpec {
 
 impl Api {
     /// The partner that calls. This replica's state is the present one afterwards.
-    pub(super) async fn proven(&self, proof: Option<v1::PartnerProof>) -> Result<Link, Status> {
+    pub(super) async fn authenticate_partner(&self, proof: Option<v1::PartnerProof>) -> Result<PartnerLink, Status> {
         let proof = proof.unwrap_or_default();
         let cluster = sixteen("proof.cluster_id", &proof.cluster_id)?;
         self.read(v1::ReadMode::Linearizable as i32).await?;
@@ -39,7 +39,7 @@ impl Api {
 impl v1::partners_server::Partners for Api {
     async fn meet(&self, request: Request<v1::MeetRequest>) -> Result<Response<v1::ClusterSummary>, Status> {
         let request = request.into_inner();
-        let (theirs, place) = summary::accepted(request.summary)?;
+        let (theirs, place) = summary::validate_summary(request.summary)?;
         check_alike(&self.own_ca(), &place.ca)?;
         let (cluster, key) = (sixteen("summary.cluster_id", &theirs.cluster_id)?, pair_key(&request.key)?);
         let secret = trust::hash(request.secret.as_bytes());
@@ -60,14 +60,14 @@ impl v1::partners_server::Partners for Api {
     async fn tell(&self, request: Request<v1::TellRequest>) -> Result<Response<v1::ClusterSummary>, Status> {
         self.context()?;
         let request = request.into_inner();
-        let link = self.proven(request.proof).await?;
-        self.hear(&link, request.summary).await?;
-        Ok(Response::new(link.told(self.summary())))
+        let link = self.authenticate_partner(request.proof).await?;
+        self.record_summary(&link, request.summary).await?;
+        Ok(Response::new(link.outgoing_summary(self.summary())))
     }
 
     async fn depart(&self, request: Request<v1::DepartRequest>) -> Result<Response<v1::DepartReply>, Status> {
         self.context()?;
-        let Link { name, .. } = self.proven(request.into_inner().proof).await?;
+        let PartnerLink { name, .. } = self.authenticate_partner(request.into_inner().proof).await?;
         self.commit(None, actor(&name), Federate::Left { name: name.clone() }.into()).await?;
         tracing::info!(partner = %name, "a partner cluster has left");
         Ok(Response::new(v1::DepartReply {}))
@@ -76,7 +76,7 @@ impl v1::partners_server::Partners for Api {
     async fn settle(&self, request: Request<v1::SettleRequest>) -> Result<Response<v1::Statement>, Status> {
         self.context()?;
         let request = request.into_inner();
-        let link = self.proven(request.proof).await?;
+        let link = self.authenticate_partner(request.proof).await?;
         self.answer_ledger(&link, request.ledger.unwrap_or_default()).await.map(Response::new)
     }
 
@@ -100,21 +100,21 @@ impl v1::partners_server::Partners for Api {
 
     async fn estimate(&self, request: Request<v1::EstimateRequest>) -> Result<Response<v1::StartElsewhere>, Status> {
         let mut request = request.into_inner();
-        let link = self.proven(request.proof.take()).await?;
+        let link = self.authenticate_partner(request.proof.take()).await?;
         let refused = |refusal: Status| {
             let trouble = format!("it would refuse the job: {}", refusal.message());
             v1::StartElsewhere { trouble, ..Default::default() }
         };
-        Ok(Response::new(self.estimated(&link, request).await.unwrap_or_else(refused)))
+        Ok(Response::new(self.estimate_guest_start(&link, request).await.unwrap_or_else(refused)))
     }
 
     async fn glance(&self, request: Request<v1::GlanceRequest>) -> Result<Response<v1::ListJobsReply>, Status> {
         let request = request.into_inner();
-        let link = self.proven(request.proof).await?;
+        let link = self.authenticate_partner(request.proof).await?;
         let v1::ListJobsRequest { limit, page, filter, brief, .. } = request.list.unwrap_or_default();
         let read = v1::ReadMode::Stale as i32;
         let mut list = Request::new(v1::ListJobsRequest { read, limit, page, filter, brief, ..Default::default() });
-        list.extensions_mut().insert(Person { name: actor(&link.name), role: Role::None, by: By::Account });
+        list.extensions_mut().insert(Person { name: actor(&link.name), role: Role::None, by: AuthMethod::Account });
         let mut reply = self.list_jobs(list).await?;
         // The caller chooses the page, and may name one in the history.
         reply.get_mut().jobs.retain(|job| job.result.is_none());

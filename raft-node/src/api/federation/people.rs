@@ -2,11 +2,11 @@
 
 use proto::{error, reason, v1};
 use statemachine::JobId;
-use statemachine::federation::{Federate, INVITATION_MS};
+use statemachine::federation::{Federate, INVITATION_TTL_MS};
 use statemachine::record::{Hosting, Partner};
 use tonic::{Request, Response, Status};
 
-use super::links::{self, BRIEF};
+use super::links::{self, INTERACTIVE_TIMEOUT};
 use super::{check_alike, pair_key, sixteen, summary};
 use crate::api::Api;
 use crate::api::operate::Author;
@@ -20,7 +20,7 @@ impl v1::clusters_server::Clusters for Api {
     ) -> Result<Response<v1::ListClustersReply>, Status> {
         let links = self.tried_links().await?;
         let state = self.replica.state();
-        let partners: Vec<v1::KnownCluster> = links.iter().map(|link| link.known(&state)).collect();
+        let partners: Vec<v1::KnownCluster> = links.iter().map(|link| link.to_proto(&state)).collect();
         let here = v1::KnownCluster {
             summary: Some(self.summary()),
             state: "HERE".to_owned(),
@@ -34,7 +34,7 @@ impl v1::clusters_server::Clusters for Api {
     }
 
     async fn set_cluster(&self, request: Request<v1::SetClusterRequest>) -> Result<Response<v1::ClusterReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let prices = request.prices.map(|prices| prices.by_type.into_iter().collect());
         let set = match (prices, request.data.map(|data| data.names.into_iter().collect())) {
             (None, None) => Federate::Set { name: request.name, region: request.region },
@@ -48,27 +48,27 @@ impl v1::clusters_server::Clusters for Api {
                 ));
             }
         };
-        self.operate(&author, request_id(&request.request_id)?, set.into()).await?;
-        Ok(Response::new(v1::ClusterReply { name: self.replica.look(|state| state.meta.federation.name.clone()) }))
+        self.commit_operator_change(&author, request_id(&request.request_id)?, set.into()).await?;
+        Ok(Response::new(v1::ClusterReply { name: self.replica.with_state(|state| state.meta.federation.name.clone()) }))
     }
 
     async fn invite_cluster(
         &self,
         request: Request<v1::InviteClusterRequest>,
     ) -> Result<Response<v1::InviteClusterReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let secret = request.secret_hash.as_ref().try_into();
         let secret = secret.map_err(|_| error::refusal(reason::INVALID_ARGUMENT, "secret_hash must have 32 bytes"))?;
-        self.operate(&author, request_id(&request.request_id)?, Federate::Invite { secret }.into()).await?;
+        self.commit_operator_change(&author, request_id(&request.request_id)?, Federate::Invite { secret }.into()).await?;
         let cluster_id = self.cluster.to_string();
-        Ok(Response::new(v1::InviteClusterReply { cluster_id, ca: self.own_ca(), lasts_ms: INVITATION_MS }))
+        Ok(Response::new(v1::InviteClusterReply { cluster_id, ca: self.own_ca(), lasts_ms: INVITATION_TTL_MS }))
     }
 
     async fn join_cluster(
         &self,
         request: Request<v1::JoinClusterRequest>,
     ) -> Result<Response<v1::ClusterReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let name = self.join(&author, request).await?;
         // The first summary also ends the invitation.
         self.tried_links().await?;
@@ -79,9 +79,9 @@ impl v1::clusters_server::Clusters for Api {
         &self,
         request: Request<v1::LeaveClusterRequest>,
     ) -> Result<Response<v1::LeaveClusterReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let (name, link) = (request.name.clone(), self.link(&request.name));
-        self.operate(&author, request_id(&request.request_id)?, Federate::Leave { name }.into()).await?;
+        self.commit_operator_change(&author, request_id(&request.request_id)?, Federate::Leave { name }.into()).await?;
         let waits = self.link(&request.name).is_some();
         let told = match link.filter(|_| !waits) {
             Some(link) => depart(&link.client, link.proof).await,
@@ -94,10 +94,10 @@ impl v1::clusters_server::Clusters for Api {
         &self,
         request: Request<v1::HostClusterRequest>,
     ) -> Result<Response<v1::ClusterReply>, Status> {
-        let author = Author::of(&request);
+        let author = Author::from_request(&request);
         let v1::HostClusterRequest { request_id: id, name, account, tenant } = request.into_inner();
         let hosting = (!account.is_empty()).then_some(Hosting { account, tenant });
-        self.operate(&author, request_id(&id)?, Federate::Host { name: name.clone(), hosting }.into()).await?;
+        self.commit_operator_change(&author, request_id(&id)?, Federate::Host { name: name.clone(), hosting }.into()).await?;
         // The partner need not wait for the next summary.
         self.tell_all(self.link(&name).iter().collect()).await;
         Ok(Response::new(v1::ClusterReply { name }))
@@ -107,11 +107,11 @@ impl v1::clusters_server::Clusters for Api {
         &self,
         request: Request<v1::WriteOffClusterRequest>,
     ) -> Result<Response<v1::WriteOffClusterReply>, Status> {
-        let (author, request) = (Author::of(&request), request.into_inner());
+        let (author, request) = (Author::from_request(&request), request.into_inner());
         let before = self.replica.state();
         let cluster = before.partners.get(&request.name).map(|partner| partner.cluster).unwrap_or_default();
         let write_off = Federate::WriteOff { name: request.name };
-        self.operate(&author, request_id(&request.request_id)?, write_off.into()).await?;
+        self.commit_operator_change(&author, request_id(&request.request_id)?, write_off.into()).await?;
         let job_ids = before.loans_to(cluster).map(|(id, ..)| id.0).collect();
         let guests = before.guests_of(cluster, false).filter(|(_, guest)| guest.last.is_none()).count() as u64;
         Ok(Response::new(v1::WriteOffClusterReply { job_ids, guests }))
@@ -149,7 +149,7 @@ impl v1::clusters_server::Clusters for Api {
         let link = self.link(&cluster);
         let link = link.ok_or_else(|| error::refusal(reason::NOT_FOUND, format!("there is no partner {cluster:?}")))?;
         let glance = v1::GlanceRequest { proof: link.proof, list };
-        link.client.with_patience(BRIEF).staying().glance(glance).await.map(Response::new).map_err(passed_on)
+        link.client.with_patience(INTERACTIVE_TIMEOUT).staying().glance(glance).await.map(Response::new).map_err(passed_on)
     }
 }
 
@@ -172,9 +172,9 @@ impl Api {
         }
         let client = links::client(&cluster, request.addresses.clone(), &request.ca)?;
         let meet = v1::MeetRequest { secret: request.secret, key: request.key.clone(), summary: Some(self.summary()) };
-        let (theirs, place) = summary::accepted(Some(client.meet(meet).await.map_err(passed_on)?))?;
+        let (theirs, place) = summary::validate_summary(Some(client.meet(meet).await.map_err(passed_on)?))?;
         let partner = Partner::new(cluster, key, request.addresses, place);
-        match self.operate(author, id, Federate::Join { name: theirs.name.clone(), partner }.into()).await {
+        match self.commit_operator_change(author, id, Federate::Join { name: theirs.name.clone(), partner }.into()).await {
             Err(refusal) if refusal.code() == tonic::Code::FailedPrecondition => {
                 depart(&client, Some(v1::PartnerProof { cluster_id: self.cluster.to_string(), key: request.key }))
                     .await;
@@ -194,6 +194,6 @@ fn passed_on(error: proto::Error) -> Status {
 
 /// Whether the partner does not know this cluster any more.
 pub(super) async fn depart(client: &proto::Client, proof: Option<v1::PartnerProof>) -> bool {
-    let answer = client.with_patience(BRIEF).depart(v1::DepartRequest { proof }).await;
+    let answer = client.with_patience(INTERACTIVE_TIMEOUT).depart(v1::DepartRequest { proof }).await;
     answer.err().is_none_or(|error| error.reason() == reason::NOT_FOUND.name)
 }

@@ -7,11 +7,11 @@ use statemachine::loans::Intake;
 use statemachine::{Cmd, State};
 use tonic::Status;
 
-use super::links::{Link, actor};
+use super::links::{PartnerLink, actor};
 use super::wire;
 use crate::api::Api;
 use crate::leader::LeaderContext;
-use crate::leader::loans::{Question, answers_behind_quorum_check};
+use crate::leader::loans::{LoanChallenge, answers_behind_quorum_check};
 
 impl Api {
     /// Commits a command that follows from this term's memory, or from what a partner has told this leader.
@@ -26,7 +26,7 @@ impl Api {
     }
 
     /// Home's side. Returns whether the ledger was about anything.
-    pub(super) async fn send_ledger(&self, context: &LeaderContext, link: &Link) -> Result<bool, String> {
+    pub(super) async fn send_ledger(&self, context: &LeaderContext, link: &PartnerLink) -> Result<bool, String> {
         let text = |refusal: Status| refusal.message().to_owned();
         let question = context.lender().question(link.partner.cluster);
         if answers_behind_quorum_check() {
@@ -43,7 +43,7 @@ impl Api {
         let statement = link.client.settle(request).await.map_err(|error| error.to_string())?;
         let (statement, question) = wire::read_statement(statement).map_err(text)?;
         if let Some(question) = question {
-            context.lender().hear(link.partner.cluster, question, context.now_ms());
+            context.lender().record_challenge(link.partner.cluster, question, context.now_ms());
         }
         if let Some(statement) = self.replica.state().learned(&link.name, statement) {
             let learn = Federate::Learn { name: link.name.clone(), statement };
@@ -53,7 +53,7 @@ impl Api {
     }
 
     /// The partner's side.
-    pub(super) async fn answer_ledger(&self, link: &Link, ledger: v1::Ledger) -> Result<v1::Statement, Status> {
+    pub(super) async fn answer_ledger(&self, link: &PartnerLink, ledger: v1::Ledger) -> Result<v1::Statement, Status> {
         let context = self.context()?;
         let (ledger, answers) = wire::read_ledger(ledger, self.replica.level())?;
         if self.replica.state().intake(&link.name, &ledger).is_some() {
@@ -72,9 +72,9 @@ impl Api {
         let statement = state.statement(&link.name, &ledger).ok_or_else(|| error::refusal(reason::CONFLICT, older))?;
         let (leader, now_ms) = ((state.meta.federation.life, context.leadership.term), context.now_ms());
         if let Some(answer) = answers.filter(|answer| answer.leader == leader) {
-            context.keeper().rights.grant(&state, link.partner.cluster, &ledger, answer.at_ms, now_ms);
+            context.lease_tracker().rights.grant(&state, link.partner.cluster, &ledger, answer.at_ms, now_ms);
         }
-        Ok(wire::statement(statement, Question { leader, at_ms: now_ms }))
+        Ok(wire::statement(statement, LoanChallenge { leader, at_ms: now_ms }))
     }
 
     async fn admitted(
@@ -84,7 +84,7 @@ impl Api {
         name: String,
         mut intake: Intake,
     ) -> Result<Intake, Status> {
-        let (unheard, mut cache) = (self.unheard(&state), std::mem::take(kept));
+        let (unheard, mut cache) = (self.silent_nodes(&state), std::mem::take(kept));
         let planned = tokio::task::spawn_blocking(move || {
             abroad::admit(&state, &mut cache, &unheard, &name, &mut intake);
             (intake, cache)

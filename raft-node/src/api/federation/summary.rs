@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 
 use proto::v1::{self, GpuState};
 use proto::{Message, error, reason};
-use statemachine::federation::ADDRESSES;
-use statemachine::record::Whereabouts;
+use statemachine::federation::MAX_ADDRESSES;
+use statemachine::record::PartnerEndpoints;
 use statemachine::{GpuTypeId, State};
 use tonic::Status;
 
-use crate::api::cluster::hidden;
+use crate::api::cluster::hidden_nodes;
 use crate::api::overview::{gpu_states, point};
 use crate::api::{Api, roll};
 
-const GPU_TYPES: usize = 16;
+const MAX_GPU_TYPES: usize = 16;
 /// More than a summary with the longest names and addresses has.
-const BYTES: usize = 12 << 10;
+const MAX_SUMMARY_BYTES: usize = 12 << 10;
 
 impl Api {
     /// The fingerprint of the cluster's CA; empty if the cluster is open.
@@ -33,7 +33,7 @@ impl Api {
             region: state.meta.federation.region.clone(),
             generation: state.meta.generation,
             position: state.meta.applied.index,
-            addresses: servers.into_iter().take(ADDRESSES).collect(),
+            addresses: servers.into_iter().take(MAX_ADDRESSES).collect(),
             ca: self.own_ca(),
             gpus: self.stock(&state),
             running_jobs: state.leases.len() as u64,
@@ -44,8 +44,8 @@ impl Api {
     }
 
     pub(super) fn stock(&self, state: &State) -> Vec<v1::GpuStock> {
-        let unheard = self.unheard(state);
-        let hidden = hidden(state, &unheard);
+        let unheard = self.silent_nodes(state);
+        let hidden = hidden_nodes(state, &unheard);
         let mut types: BTreeMap<GpuTypeId, v1::GpuStock> = BTreeMap::new();
         for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
             let gpus = node.value.gpus.iter().zip(gpu_states(state, *id, &node.value, unheard.contains(id)));
@@ -62,19 +62,19 @@ impl Api {
         };
         let mut stock: Vec<v1::GpuStock> = types.into_iter().map(named).collect();
         stock.sort_by_key(|stock| Reverse(stock.all));
-        stock.truncate(GPU_TYPES);
+        stock.truncate(MAX_GPU_TYPES);
         stock
     }
 }
 
 /// A summary from outside, and where it says that its cluster is.
-pub(super) fn accepted(summary: Option<v1::ClusterSummary>) -> Result<(v1::ClusterSummary, Whereabouts), Status> {
+pub(super) fn validate_summary(summary: Option<v1::ClusterSummary>) -> Result<(v1::ClusterSummary, PartnerEndpoints), Status> {
     let wrong = |what: String| error::refusal(reason::INVALID_ARGUMENT, format!("summary: {what}"));
-    let summary = summary.filter(|summary| summary.encoded_len() <= BYTES);
-    let summary = summary.ok_or_else(|| wrong(format!("it is missing, or has more than {BYTES} bytes")))?;
+    let summary = summary.filter(|summary| summary.encoded_len() <= MAX_SUMMARY_BYTES);
+    let summary = summary.ok_or_else(|| wrong(format!("it is missing, or has more than {MAX_SUMMARY_BYTES} bytes")))?;
     if !summary.ca.is_empty() {
         summary.ca.parse::<trust::Ca>().map_err(wrong)?;
     }
-    let place = Whereabouts { addresses: summary.addresses.clone(), ca: summary.ca.clone() };
+    let place = PartnerEndpoints { addresses: summary.addresses.clone(), ca: summary.ca.clone() };
     Ok((summary, place))
 }

@@ -1,17 +1,17 @@
 //! Ledgers and statements between the wire and the domain. What comes from a partner is bounded here, since it enters the log.
 
 use proto::{error, reason, v1};
-use statemachine::federation::PARTNERS;
-use statemachine::loans::{Holdings, LOANS, Ledger, OFFERS, Offer, Open, Statement};
+use statemachine::federation::MAX_PARTNERS;
+use statemachine::loans::{Holdings, MAX_LOANS, Ledger, MAX_OFFERS, Offer, LedgerEntry, Statement};
 use statemachine::record::*;
 use statemachine::{JobId, Token};
 use tonic::Status;
 
 use crate::api::{spec, view, words};
-use crate::leader::loans::Question;
+use crate::leader::loans::LoanChallenge;
 
 /// Longest name, text or path that is taken, in bytes.
-const TEXT_BYTES: usize = 1_024;
+const MAX_TEXT_BYTES: usize = 1_024;
 const VERDICTS: [VerdictKind; 9] = {
     use VerdictKind::*;
     [Succeeded, Failed, TimedOut, Cancelled, Lost, LaunchJob, LaunchNode, GpuFault, Preempted]
@@ -30,35 +30,35 @@ fn numbered<T: Copy>(all: &[T], number: i32, what: &str) -> Result<T, Status> {
 
 /// A partner's words reach terminals and pages.
 fn plain(text: &str) -> String {
-    text[..text.floor_char_boundary(TEXT_BYTES)].replace(char::is_control, " ")
+    text[..text.floor_char_boundary(MAX_TEXT_BYTES)].replace(char::is_control, " ")
 }
 
 fn names(names: &[String]) -> Vec<String> {
-    names.iter().take(2 * PARTNERS).map(|name| plain(name)).collect()
+    names.iter().take(2 * MAX_PARTNERS).map(|name| plain(name)).collect()
 }
 
-fn question(Question { leader: (life, term), at_ms }: Question) -> v1::Question {
+fn question(LoanChallenge { leader: (life, term), at_ms }: LoanChallenge) -> v1::Question {
     v1::Question { life: life.0, term, at_ms }
 }
 
-fn read_question(v1::Question { life, term, at_ms }: v1::Question) -> Question {
-    Question { leader: (Token(life), term), at_ms }
+fn read_question(v1::Question { life, term, at_ms }: v1::Question) -> LoanChallenge {
+    LoanChallenge { leader: (Token(life), term), at_ms }
 }
 
-fn stamp(Stamp { attempts, stage, checkpoint_ms }: Stamp) -> v1::Stamp {
+fn stamp(GuestVersion { attempts, stage, checkpoint_ms }: GuestVersion) -> v1::Stamp {
     v1::Stamp { attempts, stage: stage as i32, checkpoint_ms }
 }
 
-fn read_stamp(v1::Stamp { attempts, stage, checkpoint_ms }: v1::Stamp) -> Result<Stamp, Status> {
-    Ok(Stamp { attempts, stage: numbered(&STAGES, stage, "stamp.stage is not known")?, checkpoint_ms })
+fn read_stamp(v1::Stamp { attempts, stage, checkpoint_ms }: v1::Stamp) -> Result<GuestVersion, Status> {
+    Ok(GuestVersion { attempts, stage: numbered(&STAGES, stage, "stamp.stage is not known")?, checkpoint_ms })
 }
 
 fn read_exit(exit: v1::Exit) -> Exit {
     Exit { code: exit.code, signal: u8::try_from(exit.signal).unwrap_or(u8::MAX) }
 }
 
-pub(super) fn ledger(ledger: Ledger, answers: Option<Question>) -> v1::Ledger {
-    let open = |Open { loan, to_life, wish, seen }| v1::OpenLoan {
+pub(super) fn ledger(ledger: Ledger, answers: Option<LoanChallenge>) -> v1::Ledger {
+    let open = |LedgerEntry { loan, to_life, wish, seen }| v1::OpenLoan {
         loan: loan.0,
         to_life: to_life.0,
         wish: wish as i32,
@@ -77,15 +77,15 @@ pub(super) fn ledger(ledger: Ledger, answers: Option<Question>) -> v1::Ledger {
 }
 
 /// `level`: this cluster's feature level.
-pub(super) fn read_ledger(ledger: v1::Ledger, level: u16) -> Result<(Ledger, Option<Question>), Status> {
+pub(super) fn read_ledger(ledger: v1::Ledger, level: u16) -> Result<(Ledger, Option<LoanChallenge>), Status> {
     // A restored home may take up more loans than it would make.
-    if ledger.loans.len() > 8 * LOANS || ledger.offers.len() > OFFERS || !ledger.loans.is_sorted_by_key(|it| it.loan) {
+    if ledger.loans.len() > 8 * MAX_LOANS || ledger.offers.len() > MAX_OFFERS || !ledger.loans.is_sorted_by_key(|it| it.loan) {
         return Err(wrong("ledger: it has too many loans or offers, or they are not in order"));
     }
     let open = |open: v1::OpenLoan| {
         let wish = numbered(&WISHES, open.wish, "ledger: a wish is not known")?;
         let seen = open.seen.map(read_stamp).transpose()?;
-        Ok(Open { loan: Token(open.loan), to_life: Token(open.to_life), wish, seen })
+        Ok(LedgerEntry { loan: Token(open.loan), to_life: Token(open.to_life), wish, seen })
     };
     let read = Ledger {
         life: Token(ledger.life),
@@ -137,7 +137,7 @@ fn read_offer(offer: v1::Offer, level: u16) -> Result<Offer, Status> {
     Ok(Offer { origin, to_life: Token(offer.to_life), within_ms: offer.within_ms, submit, checkpoint, declined })
 }
 
-pub(super) fn statement(statement: Statement, asks: Question) -> v1::Statement {
+pub(super) fn statement(statement: Statement, asks: LoanChallenge) -> v1::Statement {
     let holdings = |holdings: Holdings| v1::Holdings {
         guests: holdings.guests.into_iter().map(|(loan, job)| (loan.0, job.0)).collect(),
         partners: holdings.partners,
@@ -152,7 +152,7 @@ pub(super) fn statement(statement: Statement, asks: Question) -> v1::Statement {
     }
 }
 
-pub(super) fn read_statement(statement: v1::Statement) -> Result<(Statement, Option<Question>), Status> {
+pub(super) fn read_statement(statement: v1::Statement) -> Result<(Statement, Option<LoanChallenge>), Status> {
     let holdings = |holdings: v1::Holdings| {
         let mut guests: Vec<_> = holdings.guests.into_iter().map(|(loan, job)| (Token(loan), JobId(job))).collect();
         guests.sort_unstable();
@@ -168,7 +168,7 @@ pub(super) fn read_statement(statement: v1::Statement) -> Result<(Statement, Opt
     Ok((read, statement.question.map(read_question)))
 }
 
-fn news(news: News) -> v1::GuestNews {
+fn news(news: GuestStatus) -> v1::GuestNews {
     let end = |end: End| v1::GuestEnd {
         outcome: end.outcome.map(words::outcome).unwrap_or_default().to_owned(),
         is_by_attempt: end.is_by_attempt,
@@ -191,7 +191,7 @@ fn news(news: News) -> v1::GuestNews {
     }
 }
 
-fn read_news(news: v1::GuestNews) -> Result<News, Status> {
+fn read_news(news: v1::GuestNews) -> Result<GuestStatus, Status> {
     let end = |end: v1::GuestEnd| {
         let outcome = TaskOutcome::ALL.into_iter().find(|outcome| words::outcome(*outcome) == end.outcome);
         if outcome.is_none() && !end.outcome.is_empty() {
@@ -201,7 +201,7 @@ fn read_news(news: v1::GuestNews) -> Result<News, Status> {
         let (is_by_attempt, exit) = (end.is_by_attempt, end.exit.map(read_exit));
         Ok(End { outcome, is_by_attempt, exit, cause, at_ms: end.at_ms, why: plain(&end.why) })
     };
-    Ok(News {
+    Ok(GuestStatus {
         loan: Token(news.loan),
         home_job: JobId(news.job_id),
         guest: JobId(news.guest_id),
@@ -214,7 +214,7 @@ fn read_news(news: v1::GuestNews) -> Result<News, Status> {
     })
 }
 
-fn tried(tried: Tried) -> v1::GuestAttempt {
+fn tried(tried: RemoteAttempt) -> v1::GuestAttempt {
     let (nodes, gpus): (Vec<String>, Vec<Vec<u8>>) = tried.machines.into_iter().unzip();
     let Consumption { peak_mib, cpu_ms, starved, gpus: used, oom_killed, run_ms: _ } = tried.consumed;
     let attempt = v1::Attempt {
@@ -240,7 +240,7 @@ fn tried(tried: Tried) -> v1::GuestAttempt {
     v1::GuestAttempt { attempt: Some(attempt), gpus: gpus.into_iter().map(slots).collect() }
 }
 
-fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> Tried {
+fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> RemoteAttempt {
     let attempt = attempt.unwrap_or_default();
     let slots = gpus.into_iter().map(|gpus| gpus.numbers.into_iter().filter_map(|it| it.try_into().ok()).collect());
     let (looks, busy_sum) = attempt.gpu_busy_pct.map_or((0, 0), |busy| (1, busy.into()));
@@ -254,7 +254,7 @@ fn read_tried(v1::GuestAttempt { attempt, gpus }: v1::GuestAttempt) -> Tried {
     };
     // A verdict of a later release ends the attempt all the same.
     let verdict = VERDICTS.into_iter().find(|kind| kind.name() == attempt.verdict).unwrap_or(VerdictKind::Lost);
-    Tried {
+    RemoteAttempt {
         attempt: attempt.attempt,
         lease: Token(attempt.token),
         machines: attempt

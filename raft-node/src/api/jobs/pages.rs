@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 use proto::{error, v1};
-use scheduling::Outlook;
+use scheduling::Forecast;
 use scheduling::explain::Explainer;
 use scheduling::plan::Cache;
 use statemachine::record::{Body, Phase};
@@ -17,38 +17,38 @@ use statemachine::storage::HistoryKey;
 use statemachine::{JobId, State, TaskKey, Token};
 use tonic::Status;
 
-use super::PAGE;
-use crate::api::chosen::List;
-use crate::api::history::Unread;
-use crate::api::{Api, REPLY_BYTES, attached, view};
+use super::MAX_PAGE_SIZE;
+use crate::api::chosen::ListQuery;
+use crate::api::history::HistoryReadError;
+use crate::api::{Api, MAX_REPLY_BYTES, attached, view};
 
 /// Jobs that a page begins with: their size tells how many more fit.
-const FIRST: usize = 16;
+const INITIAL_BATCH_SIZE: usize = 16;
 /// Jobs that are looked at in one go, about, and the time after which a long page, or one of a list with a filter, ends
 /// with what was found.
-const LOOKS_AT: usize = 4_096;
-const LOOKS_FOR: Duration = Duration::from_millis(50);
+const SCAN_BATCH_SIZE: usize = 4_096;
+const SCAN_TIMEOUT: Duration = Duration::from_millis(50);
 /// From this place in the queue on, its order is kept for the next page, for so long.
-const DEEP: usize = 5_000;
-const ORDER_KEPT: Duration = Duration::from_secs(5);
+const ORDER_CACHE_THRESHOLD: usize = 5_000;
+const ORDER_CACHE_TTL: Duration = Duration::from_secs(5);
 /// Bytes of an invalid page token that the error shows.
-const SHOWN_OF_PAGE: usize = 64;
+const MAX_QUOTED_TOKEN_BYTES: usize = 64;
 
 impl Api {
     /// One page of the list from the cursor on, and where the next begins.
     pub(super) fn page(
         &self,
-        list: &List<'_>,
+        list: &ListQuery<'_>,
         from: Cursor,
         limit: usize,
-        outlook: &Arc<Outlook>,
-    ) -> Result<(Vec<v1::Job>, Cursor), Unread> {
+        outlook: &Arc<Forecast>,
+    ) -> Result<(Vec<v1::Job>, Cursor), HistoryReadError> {
         let mut cache = Cache::with(&self.tables);
         // Jobs that have ended need no reasons, for which all machines are looked at.
-        let unheard = if from.past_live() { BTreeSet::new() } else { self.unheard(list.state) };
+        let unheard = if from.past_live() { BTreeSet::new() } else { self.silent_nodes(list.state) };
         let present = match from.past_live() {
             true => Cow::Owned(State::default()),
-            false => self.present(list.state, &unheard),
+            false => self.planning_state(list.state, &unheard),
         };
         let mut reasons = Explainer::new(&present, &mut cache, &unheard).with(outlook.clone());
         let began = Instant::now();
@@ -60,30 +60,30 @@ impl Api {
             queue.place_behind(last, told);
         }
         // The way to a place deep in the queue takes a while. So a page has as long for its jobs.
-        let until = Instant::now() + LOOKS_FOR.max(began.elapsed());
+        let until = Instant::now() + SCAN_TIMEOUT.max(began.elapsed());
         let (mut at, mut jobs) = (from, Vec::new());
         // Large jobs make shorter pages: the size of the jobs so far tells how many more fit.
-        let (mut bytes, mut upto) = (0, limit.min(FIRST));
+        let (mut bytes, mut upto) = (0, limit.min(INITIAL_BATCH_SIZE));
         // Where few are wanted, ever more are looked at in one go.
         let mut looks_for_one = 1;
-        while jobs.len() < limit && at != Cursor::End && bytes < REPLY_BYTES {
+        while jobs.len() < limit && at != Cursor::End && bytes < MAX_REPLY_BYTES {
             if at.past_live() && !list.ended {
                 at = Cursor::End;
                 break;
             }
             // Other calls wait for this one: the client asks again for the rest.
-            if at != from && (!list.takes_all() || jobs.len() >= PAGE) && Instant::now() > until {
+            if at != from && (!list.takes_all() || jobs.len() >= MAX_PAGE_SIZE) && Instant::now() > until {
                 break;
             }
             let known = jobs.len();
-            let room = LOOKS_AT.min((upto - known) * looks_for_one);
+            let room = SCAN_BATCH_SIZE.min((upto - known) * looks_for_one);
             at = self.fill(list, at, (upto, room), (&mut reasons, &mut queue), &mut jobs)?;
             jobs[known..].iter_mut().for_each(attached::shorten);
-            if !list.takes_all() && (jobs.len() - known) * 2 < room && room < LOOKS_AT {
+            if !list.takes_all() && (jobs.len() - known) * 2 < room && room < SCAN_BATCH_SIZE {
                 looks_for_one *= 4;
             }
             bytes += jobs[known..].iter().map(Message::encoded_len).sum::<usize>();
-            let more = (REPLY_BYTES.saturating_sub(bytes) * jobs.len()).checked_div(bytes).unwrap_or(FIRST);
+            let more = (MAX_REPLY_BYTES.saturating_sub(bytes) * jobs.len()).checked_div(bytes).unwrap_or(INITIAL_BATCH_SIZE);
             upto = limit.min(if jobs.len() < upto { upto } else { jobs.len() + more.max(1) });
         }
         drop(queue);
@@ -94,9 +94,9 @@ impl Api {
     /// Up to `limit` jobs that have machines, and as many that wait, each with the page that follows them.
     pub(in crate::api) fn heads(
         &self,
-        list: &List<'_>,
+        list: &ListQuery<'_>,
         limit: usize,
-        outlook: &Arc<Outlook>,
+        outlook: &Arc<Forecast>,
     ) -> [(Vec<v1::Job>, String); 2] {
         let running = (Cursor::Leased(Token(0)), limit.min(list.state.leases.len()));
         [running, (Cursor::Queued { last: JobId(0), told: 0 }, limit)].map(|(from, limit)| {
@@ -110,12 +110,12 @@ impl Api {
     /// are looked at.
     fn fill(
         &self,
-        list: &List<'_>,
+        list: &ListQuery<'_>,
         at: Cursor,
         (limit, room): (usize, usize),
         (reasons, queue): (&mut Explainer<'_>, &mut Queue<'_>),
         jobs: &mut Vec<v1::Job>,
-    ) -> Result<Cursor, Unread> {
+    ) -> Result<Cursor, HistoryReadError> {
         let (state, reader) = (list.state, list.reader);
         // Appends the wanted ones until the page is full; returns how many it looked at.
         let mut live = |ids: &[JobId]| {
@@ -180,12 +180,12 @@ impl Api {
             Cursor::Archived(before) => {
                 let image = self.image()?;
                 let rows = image.history_within(state, list.window(), before, room)?;
-                let mut last = rows.last().map(|row| HistoryKey::of(row)).filter(|_| rows.len() == room);
+                let mut last = rows.last().map(|row| HistoryKey::from_row(row)).filter(|_| rows.len() == room);
                 // Tasks of an array stand together in history and share its body: it is read once.
                 let mut of_array: Option<(Option<JobId>, Body)> = None;
                 for (at, row) in rows.iter().enumerate() {
                     if jobs.len() >= limit {
-                        last = at.checked_sub(1).map(|last| HistoryKey::of(&rows[last]));
+                        last = at.checked_sub(1).map(|last| HistoryKey::from_row(&rows[last]));
                         break;
                     }
                     if !list.has_row(row) {
@@ -209,16 +209,16 @@ impl Api {
 
 /// The rest of the queue's order behind the last page of a long list: otherwise each page would work it out from its beginning.
 #[derive(Clone, Default)]
-pub(in crate::api) struct Orders(Arc<Mutex<Option<KeptOrder>>>);
+pub(in crate::api) struct OrderCache(Arc<Mutex<Option<CachedOrder>>>);
 
 /// For which page, since when, and the jobs.
-type KeptOrder = (Cursor, Instant, Vec<JobId>);
+type CachedOrder = (Cursor, Instant, Vec<JobId>);
 
-impl Orders {
+impl OrderCache {
     /// The order from the cursor's job on, if that is deep in the queue.
-    fn take(&self, state: &State, outlook: &Arc<Outlook>, from: Cursor) -> Option<Vec<JobId>> {
-        let Cursor::Queued { last, told: DEEP.. } = from else { return None };
-        let kept = self.lock().take_if(|(next, at, _)| *next == from && at.elapsed() < ORDER_KEPT);
+    fn take(&self, state: &State, outlook: &Arc<Forecast>, from: Cursor) -> Option<Vec<JobId>> {
+        let Cursor::Queued { last, told: ORDER_CACHE_THRESHOLD.. } = from else { return None };
+        let kept = self.lock().take_if(|(next, at, _)| *next == from && at.elapsed() < ORDER_CACHE_TTL);
         let mut order = kept.map_or_else(|| Queue::of(state, outlook.clone()).rest.collect(), |(_, _, order)| order);
         order.drain(..order.iter().position(|id| *id == last)?);
         Some(order)
@@ -230,7 +230,7 @@ impl Orders {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<KeptOrder>> {
+    fn lock(&self) -> MutexGuard<'_, Option<CachedOrder>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -242,7 +242,7 @@ struct Queue<'a> {
 }
 
 impl<'a> Queue<'a> {
-    fn of(state: &'a State, outlook: Arc<Outlook>) -> Self {
+    fn of(state: &'a State, outlook: Arc<Forecast>) -> Self {
         let rest = std::iter::once(state).flat_map(move |state| outlook.clone().queue(state));
         Self { known: Vec::new(), rest: Box::new(rest) }
     }
@@ -338,7 +338,7 @@ impl Cursor {
     pub(super) fn parse(page: &str) -> Result<Self, Status> {
         let refuse = || {
             // A long text would not fit in the answer's header, and the caller would see a broken call.
-            let (shown, more) = page.split_at(page.floor_char_boundary(SHOWN_OF_PAGE));
+            let (shown, more) = page.split_at(page.floor_char_boundary(MAX_QUOTED_TOKEN_BYTES));
             let more = if more.is_empty() { "" } else { " and more" };
             let what = format!("{shown:?}{more} is no page; pass what next_page said");
             error::invalid_fields(&[("page".to_owned(), what)])
@@ -492,10 +492,10 @@ mod tests {
     fn the_order_behind_a_deep_page_serves_the_next_page_alone() {
         let mut state = State::new([7; 16], Settings::default());
         (0..3).for_each(|_| apply(&mut state, job(0)));
-        let (orders, behind) = (Orders::default(), |last| Cursor::Queued { last: JobId(last), told: DEEP });
+        let (orders, behind) = (OrderCache::default(), |last| Cursor::Queued { last: JobId(last), told: ORDER_CACHE_THRESHOLD });
         assert_eq!(orders.take(&state, &Arc::default(), Cursor::Queued { last: JobId(1), told: 1 }), None);
         let order = orders.take(&state, &Arc::default(), behind(1));
-        assert_eq!(Queue::along(&state, order.as_deref().expect("deep")).behind(JobId(1), DEEP, 9), [2, 3].map(JobId));
+        assert_eq!(Queue::along(&state, order.as_deref().expect("deep")).behind(JobId(1), ORDER_CACHE_THRESHOLD, 9), [2, 3].map(JobId));
         orders.keep(order, behind(2));
         apply(&mut state, job(0));
         assert_eq!(orders.take(&state, &Arc::default(), behind(3)), Some([3, 4].map(JobId).into()), "another list");

@@ -10,12 +10,12 @@ use tonic::Status;
 
 use crate::api::hopeless::ask_alike;
 use crate::api::{Api, requests, spec, status};
-use crate::people::{Person, explained};
-use crate::proposer::{Answer, ProposeError};
-use crate::raft::made::Made;
+use crate::people::{Person, explain_rejection};
+use crate::proposer::{ProposeResult, ProposeError};
+use crate::raft::made::SubmittedJob;
 
 /// Most submissions in one call.
-const SUBMISSIONS: usize = 1_000;
+const MAX_SUBMISSIONS: usize = 1_000;
 
 pub(super) fn command(id: RequestId, user: String, submit: SubmitJob) -> Cmd {
     Cmd { request: Some(id), actor: user, body: Command::SubmitJob(Box::new(submit)) }
@@ -51,7 +51,7 @@ impl Api {
     async fn with_original_umask(&self, mut submission: Cmd) -> Option<Cmd> {
         let state = self.state_now();
         let StoredReply::Job(id) = state.requests.get(&submission.request?)?.reply else { return None };
-        let (_, mut body) = self.mending(|| ready(self.records(&state, id))).await.ok()?;
+        let (_, mut body) = self.read_with_repair(|| ready(self.records(&state, id))).await.ok()?;
         let Command::SubmitJob(submit) = &mut submission.body else { return None };
         let original = body.env.remove_entry(umask::VARIABLE);
         if submit.body.env.remove_entry(umask::VARIABLE) == original {
@@ -73,19 +73,19 @@ impl Api {
         person: Option<&Person>,
         requests: Vec<v1::SubmitJobRequest>,
     ) -> Result<Vec<v1::SubmitAnswer>, Status> {
-        if requests.len() > SUBMISSIONS {
-            let what = format!("{} submissions; a call takes at most {SUBMISSIONS}", requests.len());
+        if requests.len() > MAX_SUBMISSIONS {
+            let what = format!("{} submissions; a call takes at most {MAX_SUBMISSIONS}", requests.len());
             return Err(error::invalid_fields(&[("jobs".to_owned(), what)]));
         }
         let mut submissions = Vec::with_capacity(requests.len());
         let read = |request| self.submission(person, request).map(|submission| submissions.push(submission)).err();
         let refusals: Vec<Option<Status>> = requests.into_iter().map(read).collect();
         let proposed = self.replica.proposer().propose_all(submissions).await;
-        let (answers, made): (Vec<Answer>, Vec<_>) =
+        let (answers, made): (Vec<ProposeResult>, Vec<_>) =
             proposed.map_err(|error| status::not_proposed(self, error))?.into_iter().unzip();
         if let Some(passing) = answers.iter().find_map(|answer| answer.as_ref().err().filter(|error| passes(error))) {
             // A refusal of the call says that nothing has changed.
-            let may_have_changed = |answer: &Answer| matches!(answer, Ok(_) | Err(ProposeError::Unknown));
+            let may_have_changed = |answer: &ProposeResult| matches!(answer, Ok(_) | Err(ProposeError::Unknown));
             let error = if answers.iter().any(may_have_changed) { ProposeError::Unknown } else { passing.clone() };
             return Err(status::not_proposed(self, error));
         }
@@ -97,20 +97,20 @@ impl Api {
                 self.submitted(person, answer).map(|reply| v1::SubmitJobReply { hopeless, ..reply })
             }
         };
-        Ok(refusals.into_iter().map(answer).map(told).collect())
+        Ok(refusals.into_iter().map(answer).map(to_submit_answer).collect())
     }
 
     /// The jobs of one call mostly differ in their commands alone: of those in a row, only the first is asked about.
-    fn hopeless_each(&self, jobs: &[Option<Made>]) -> Vec<String> {
-        let alike = |one: &Option<Made>, next: &Option<Made>| {
+    fn hopeless_each(&self, jobs: &[Option<SubmittedJob>]) -> Vec<String> {
+        let alike = |one: &Option<SubmittedJob>, next: &Option<SubmittedJob>| {
             one.as_ref().zip(next.as_ref()).is_some_and(|(one, next)| ask_alike(one.job(), next.job()))
         };
-        let why = |row: &[Option<Made>]| row[0].as_ref().map(|made| self.hopeless(made)).unwrap_or_default();
+        let why = |row: &[Option<SubmittedJob>]| row[0].as_ref().map(|made| self.hopeless(made)).unwrap_or_default();
         jobs.chunk_by(alike).flat_map(|row| std::iter::repeat_n(why(row), row.len())).collect()
     }
 
-    fn submitted(&self, person: Option<&Person>, answer: Answer) -> Result<v1::SubmitJobReply, Status> {
-        let committed = self.committed(answer).map_err(|refusal| explained(refusal, person))?;
+    fn submitted(&self, person: Option<&Person>, answer: ProposeResult) -> Result<v1::SubmitJobReply, Status> {
+        let committed = self.committed(answer).map_err(|refusal| explain_rejection(refusal, person))?;
         if !committed.replayed {
             self.figures.count_submission();
         }
@@ -132,7 +132,7 @@ fn passes(error: &ProposeError) -> bool {
     !matches!(error, ProposeError::TooLarge { .. } | ProposeError::LevelTooOld { .. })
 }
 
-fn told(answer: Result<v1::SubmitJobReply, Status>) -> v1::SubmitAnswer {
+fn to_submit_answer(answer: Result<v1::SubmitJobReply, Status>) -> v1::SubmitAnswer {
     use v1::submit_answer::What;
     let what = match answer.map_err(Failure::from) {
         Ok(reply) => What::Accepted(reply),

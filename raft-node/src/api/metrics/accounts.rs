@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use statemachine::State;
-use statemachine::ledger::{Days, SERVICE_DAYS, TENANTS, WHOLE_PPM};
-use statemachine::record::{Spent, TaskOutcome, Tenant, Totals, VerdictKind, WAIT_BOUNDS_MS};
+use statemachine::ledger::{Days, DEFAULT_REPORT_DAYS, MAX_TENANTS, WHOLE_PPM};
+use statemachine::record::{ResourceTime, TaskOutcome, Tenant, Totals, VerdictKind, WAIT_BOUNDS_MS};
 use statemachine::view::ShownState;
 
 use super::page::{Kind, Page};
@@ -20,7 +20,7 @@ fn seconds(ms: u64) -> f64 {
 }
 
 /// `held_until_ms`: the real time up to which open leases count.
-pub(super) fn tell(page: &mut Page, state: &State, held_until_ms: u64) {
+pub(super) fn write_metrics(page: &mut Page, state: &State, held_until_ms: u64) {
     if state.meta.level >= 2 {
         let mut totals = state.totals_at(held_until_ms);
         add_unused(&mut totals, state);
@@ -35,7 +35,7 @@ pub(super) fn tell(page: &mut Page, state: &State, held_until_ms: u64) {
 fn add_unused(totals: &mut BTreeMap<String, Totals>, state: &State) {
     let top = state.tenants.iter().map(|(_, tenant)| tenant).filter(|it| it.parent.is_none() && !it.removed);
     for tenant in top {
-        if totals.len() >= TENANTS {
+        if totals.len() >= MAX_TENANTS {
             break;
         }
         totals.entry(tenant.name.clone()).or_default();
@@ -45,18 +45,18 @@ fn add_unused(totals: &mut BTreeMap<String, Totals>, state: &State) {
 fn jobs(page: &mut Page, totals: &BTreeMap<String, Totals>) {
     use Kind::Counter;
     let submitted = totals.iter().map(|(tenant, its)| ([tenant.clone()], its.submitted as f64));
-    page.by(Counter, "ares_jobs_submitted_total", "Jobs that were submitted; an array is one.", ["tenant"], submitted);
+    page.labeled(Counter, "ares_jobs_submitted_total", "Jobs that were submitted; an array is one.", ["tenant"], submitted);
     let ended = totals.iter().flat_map(|(tenant, its)| {
         let word = |outcome: TaskOutcome| ShownState::from(outcome).name().to_ascii_lowercase();
         let counts = TaskOutcome::ALL.into_iter().zip(its.ended);
         counts.map(move |(outcome, count)| ([tenant.clone(), word(outcome)], count as f64))
     });
-    page.by(Counter, "ares_jobs_ended_total", "Jobs that ended; an array is one.", ["tenant", "outcome"], ended);
+    page.labeled(Counter, "ares_jobs_ended_total", "Jobs that ended; an array is one.", ["tenant", "outcome"], ended);
     let attempts = totals.iter().flat_map(|(tenant, its)| {
         let count = |verdict| its.attempts.get(&verdict).copied().unwrap_or(0) as f64;
         VERDICTS.map(|verdict| ([tenant.clone(), verdict.name().to_ascii_lowercase()], count(verdict)))
     });
-    page.by(Counter, "ares_attempts_ended_total", "Attempts that ended.", ["tenant", "verdict"], attempts);
+    page.labeled(Counter, "ares_attempts_ended_total", "Attempts that ended.", ["tenant", "verdict"], attempts);
     let waits =
         totals.iter().map(|(tenant, its)| (tenant.as_str(), &its.waits.started[..], seconds(its.waits.started_ms)));
     let help = "Waits of jobs for their first start, without holds.";
@@ -64,11 +64,11 @@ fn jobs(page: &mut Page, totals: &BTreeMap<String, Totals>) {
 }
 
 fn gpu_times(page: &mut Page, totals: &BTreeMap<String, Totals>) {
-    let mut tell = |name: &str, help: &str, ms: fn(&Spent) -> u64| {
+    let mut tell = |name: &str, help: &str, ms: fn(&ResourceTime) -> u64| {
         let values = totals.iter().flat_map(|(tenant, its)| {
             its.gpus.iter().map(move |(gpu_type, spent)| ([tenant.clone(), gpu_type.clone()], seconds(ms(spent))))
         });
-        page.by(Kind::Counter, name, help, ["tenant", "type"], values);
+        page.labeled(Kind::Counter, name, help, ["tenant", "type"], values);
     };
     tell("ares_gpu_held_seconds_total", "Time for which jobs held GPUs.", |spent| spent.held_ms);
     let help = "GPU time of ended attempts whose agents told how busy the GPUs were.";
@@ -81,14 +81,14 @@ fn gpu_times(page: &mut Page, totals: &BTreeMap<String, Totals>) {
 /// Of the oldest tenants that have a promise.
 fn service_levels(page: &mut Page, state: &State) {
     let is_promised = |tenant: &Tenant| tenant.policy.promise.within_ms > 0;
-    let (_, served) = state.service(Days::up_to(state.meta.wall_ms, SERVICE_DAYS), is_promised);
-    let served = served.iter().filter_map(|(id, service)| Some((state.tenants.get(id)?, service))).take(TENANTS);
+    let (_, served) = state.service(Days::up_to(state.meta.wall_ms, DEFAULT_REPORT_DAYS), is_promised);
+    let served = served.iter().filter_map(|(id, service)| Some((state.tenants.get(id)?, service))).take(MAX_TENANTS);
     let ratio = |tenant: &Tenant, ppm: u32| ([tenant.name.clone()], f64::from(ppm) / f64::from(WHOLE_PPM));
     let levels = served.clone().map(|(tenant, service)| {
         ratio(tenant, service.share_ppm(tenant.policy.promise.within_ms).unwrap_or(WHOLE_PPM))
     });
     let help = "Share of a tenant's jobs of 30 days that started within the time that it is promised.";
-    page.by(Kind::Gauge, "ares_service_level_ratio", help, ["tenant"], levels);
+    page.labeled(Kind::Gauge, "ares_service_level_ratio", help, ["tenant"], levels);
     let targets = served.map(|(tenant, _)| ratio(tenant, tenant.policy.promise.share_ppm));
-    page.by(Kind::Gauge, "ares_service_target_ratio", "The share that a tenant is promised.", ["tenant"], targets);
+    page.labeled(Kind::Gauge, "ares_service_target_ratio", "The share that a tenant is promised.", ["tenant"], targets);
 }

@@ -4,51 +4,51 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::GpuState;
-use scheduling::Outlook;
+use scheduling::Forecast;
 use scheduling::explain::held;
 use statemachine::record::NodeAdmin;
 use statemachine::state::TimerKind;
 use statemachine::{GpuTypeId, NodeId, State};
 
 use super::page::{Kind, Page};
-use crate::api::cluster::hidden;
+use crate::api::cluster::hidden_nodes;
 use crate::api::overview::gpu_states;
 
 /// Top tenants that have series of their own, the oldest first. The others share one.
-const TENANTS: usize = 50;
+const MAX_TENANT_SERIES: usize = 50;
 const OTHERS: &str = "other";
 
 type Counts<K> = BTreeMap<K, u64>;
 
-pub(super) fn tell(page: &mut Page, state: &State, unheard: &BTreeSet<NodeId>) {
+pub(super) fn write_metrics(page: &mut Page, state: &State, unheard: &BTreeSet<NodeId>) {
     use Kind::Gauge;
     let (nodes, gpus) = machines(state, unheard);
     let word = |(word, count): (&str, u64)| ([word.to_owned()], count as f64);
-    page.by(Gauge, "ares_nodes", "Machines: ready, out of service, or silent.", ["state"], nodes.into_iter().map(word));
+    page.labeled(Gauge, "ares_nodes", "Machines: ready, out of service, or silent.", ["state"], nodes.into_iter().map(word));
     let gpus = gpus
         .into_iter()
         .map(|((of, word), count)| ([state.gpu_type_name(of).to_owned(), word.to_owned()], count as f64));
     let help = "GPUs: held by a job, free, set aside by a reservation, sick, or on a machine that is out or silent.";
-    page.by(Gauge, "ares_gpus", help, ["type", "state"], gpus);
-    page.by(Gauge, "ares_jobs", "Jobs that have machines.", ["state"], attempts(state).into_iter().map(word));
+    page.labeled(Gauge, "ares_gpus", help, ["type", "state"], gpus);
+    page.labeled(Gauge, "ares_jobs", "Jobs that have machines.", ["state"], attempts(state).into_iter().map(word));
     let help = "Time since the submission of the oldest job that waits for machines.";
-    page.one(Gauge, "ares_oldest_pending_seconds", help, oldest_s(state));
-    page.one(Gauge, "ares_leases", "Attempts that hold machines.", state.leases.len() as f64);
-    page.by(Gauge, "ares_tenant_gpus", "GPUs of a top tenant and those below it.", ["tenant", "kind"], tenants(state));
+    page.scalar(Gauge, "ares_oldest_pending_seconds", help, oldest_s(state));
+    page.scalar(Gauge, "ares_leases", "Attempts that hold machines.", state.leases.len() as f64);
+    page.labeled(Gauge, "ares_tenant_gpus", "GPUs of a top tenant and those below it.", ["tenant", "kind"], tenants(state));
 }
 
 /// `outlook`: of this state, or of a slightly older one.
-pub(super) fn tell_reasons(page: &mut Page, state: &State, outlook: &Outlook) {
+pub(super) fn tell_reasons(page: &mut Page, state: &State, outlook: &Forecast) {
     let counts = reasons(state, outlook).into_iter().map(|(code, count)| ([code.to_owned()], count as f64));
     let help = "Jobs that wait, by the code of the reason; an array counts once.";
-    page.by(Kind::Gauge, "ares_pending_jobs", help, ["reason"], counts);
+    page.labeled(Kind::Gauge, "ares_pending_jobs", help, ["reason"], counts);
 }
 
 /// Machines by state, and their GPUs by type and state.
 fn machines(state: &State, unheard: &BTreeSet<NodeId>) -> (Counts<&'static str>, Counts<(GpuTypeId, &'static str)>) {
     // So that the usual series are there while they are 0.
     let mut nodes = BTreeMap::from(["ready", "out", "silent"].map(|word| (word, 0)));
-    let (mut gpus, hidden): (Counts<_>, _) = (BTreeMap::new(), hidden(state, unheard));
+    let (mut gpus, hidden): (Counts<_>, _) = (BTreeMap::new(), hidden_nodes(state, unheard));
     for (id, node) in state.nodes.iter().filter(|(id, _)| !hidden.contains(id)) {
         let (node, is_silent) = (&node.value, unheard.contains(id));
         let word = match &node.admin {
@@ -91,7 +91,7 @@ fn attempts(state: &State) -> Counts<&'static str> {
     counts
 }
 
-fn reasons(state: &State, outlook: &Outlook) -> Counts<&'static str> {
+fn reasons(state: &State, outlook: &Forecast) -> Counts<&'static str> {
     let mut counts: Counts<&'static str> = BTreeMap::new();
     outlook.reasons().for_each(|reason| *counts.entry(reason.code()).or_default() += 1);
     *counts.entry("SOON").or_default() += outlook.placed() as u64;
@@ -118,7 +118,7 @@ fn tenants(state: &State) -> Vec<([String; 2], f64)> {
     let top =
         state.tenants.iter().map(|(_, tenant)| tenant).filter(|tenant| tenant.parent.is_none() && !tenant.removed);
     for (place, tenant) in top.enumerate() {
-        let name = if place < TENANTS { tenant.name.as_str() } else { OTHERS };
+        let name = if place < MAX_TENANT_SERIES { tenant.name.as_str() } else { OTHERS };
         let guaranteed: u64 = tenant.policy.guaranteed.values().map(|count| u64::from(*count)).sum();
         for (kind, count) in [("used", tenant.used.all_gpus()), ("guaranteed", guaranteed)] {
             *told.entry([name.to_owned(), kind.to_owned()]).or_default() += count as f64;

@@ -7,8 +7,8 @@ use statemachine::record::{Gpu, GpuHealth};
 use statemachine::{GpuTypeId, NodeId, State};
 
 use super::page::{Kind, Page};
-use crate::api::{REPLY_BYTES, words};
-use crate::leader::loads::{Heard, IDLE_MS};
+use crate::api::{MAX_REPLY_BYTES, words};
+use crate::leader::loads::{LoadSnapshot, IDLE_THRESHOLD_MS};
 
 const MIB: f64 = 1_048_576.0;
 
@@ -20,12 +20,12 @@ struct Sums {
     held_idle: u64,
 }
 
-pub(super) fn tell(page: &mut Page, state: &State, heard: &Heard) {
+pub(super) fn write_metrics(page: &mut Page, state: &State, heard: &LoadSnapshot) {
     let mut sums: BTreeMap<GpuTypeId, Sums> = BTreeMap::new();
     for (id, node) in state.nodes.iter() {
         for (slot, gpu) in node.value.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present()) {
             let sums = sums.entry(gpu.gpu_type).or_default();
-            if let Some(busy_pct) = heard.of(*id, slot).and_then(|load| load.busy_pct) {
+            if let Some(busy_pct) = heard.get(*id, slot).and_then(|load| load.busy_pct) {
                 sums.measured += 1;
                 sums.busy_pct += u64::from(busy_pct.min(100));
             }
@@ -33,12 +33,12 @@ pub(super) fn tell(page: &mut Page, state: &State, heard: &Heard) {
     }
     for (_, lease) in state.leases.iter() {
         if let Some(of) = lease.value.amounts.gpus.keys().next() {
-            sums.entry(*of).or_default().held_idle += u64::from(heard.idleness(state, &lease.value, IDLE_MS).idle);
+            sums.entry(*of).or_default().held_idle += u64::from(heard.idleness(state, &lease.value, IDLE_THRESHOLD_MS).idle);
         }
     }
     let mut tell = |name: &str, help: &str, value: fn(&Sums) -> f64| {
         let values = sums.iter().map(|(of, sums)| ([state.gpu_type_name(*of).to_owned()], value(sums)));
-        page.by(Kind::Gauge, name, help, ["type"], values);
+        page.labeled(Kind::Gauge, name, help, ["type"], values);
     };
     tell("ares_gpus_measured", "GPUs whose agents tell how busy they are.", |sums| sums.measured as f64);
     tell("ares_gpus_busy", "The sum of how busy these are, each from 0 to 1.", |sums| sums.busy_pct as f64 / 100.0);
@@ -47,16 +47,16 @@ pub(super) fn tell(page: &mut Page, state: &State, heard: &Heard) {
 }
 
 /// One GPU, as far as it is known.
-struct Seen<'a> {
+struct GpuSample<'a> {
     gpu: &'a Gpu,
     is_held: bool,
     load: Option<&'a GpuLoad>,
 }
 
 /// Name, help and value of a figure of each GPU.
-type Figure = (&'static str, &'static str, fn(&Seen<'_>) -> Option<f64>);
+type GpuMetric = (&'static str, &'static str, fn(&GpuSample<'_>) -> Option<f64>);
 
-const FIGURES: [Figure; 7] = [
+const GPU_METRICS: [GpuMetric; 7] = [
     ("ares_gpu_held", "1 while a job holds the GPU.", |seen| Some(u8::from(seen.is_held).into())),
     ("ares_gpu_healthy", "1 unless the GPU is sick.", |seen| Some(u8::from(seen.gpu.health == GpuHealth::Ok).into())),
     ("ares_gpu_busy_ratio", "Part of the last moments in which a kernel ran.", |seen| {
@@ -71,13 +71,13 @@ const FIGURES: [Figure; 7] = [
 ];
 
 /// A part of the figures of each GPU. `from`: the place of a figure in its upper half, the first machine in the lower one.
-pub(super) fn each(state: &State, heard: &Heard, from: u64) -> v1::ScrapeReply {
-    each_within(state, heard, from, REPLY_BYTES)
+pub(super) fn per_gpu_metrics(state: &State, heard: &LoadSnapshot, from: u64) -> v1::ScrapeReply {
+    each_within(state, heard, from, MAX_REPLY_BYTES)
 }
 
-fn each_within(state: &State, heard: &Heard, from: u64, bytes: usize) -> v1::ScrapeReply {
+fn each_within(state: &State, heard: &LoadSnapshot, from: u64, bytes: usize) -> v1::ScrapeReply {
     let (mut page, mut first) = (Page::default(), NodeId(from as u32));
-    for (place, (name, help, value)) in (0u64..).zip(FIGURES).skip_while(|(place, _)| *place < from >> 32) {
+    for (place, (name, help, value)) in (0u64..).zip(GPU_METRICS).skip_while(|(place, _)| *place < from >> 32) {
         // No machine has the id 0.
         if first == NodeId(0) {
             page.begin(Kind::Gauge, name, help);
@@ -88,7 +88,7 @@ fn each_within(state: &State, heard: &Heard, from: u64, bytes: usize) -> v1::Scr
             }
             let free = state.allocs.get(id).map_or(u128::MAX, |alloc| alloc.free_gpus);
             for (slot, gpu) in node.value.gpus.iter().enumerate().filter(|(_, gpu)| gpu.is_present()) {
-                let seen = Seen { gpu, is_held: free >> slot & 1 == 0, load: heard.of(*id, slot) };
+                let seen = GpuSample { gpu, is_held: free >> slot & 1 == 0, load: heard.get(*id, slot) };
                 let Some(value) = value(&seen) else { continue };
                 let gpu_type = state.gpu_type_name(gpu.gpu_type).to_owned();
                 let its = [node.value.name.clone(), slot.to_string(), words::gpu_uuid(gpu), gpu_type];
@@ -102,15 +102,15 @@ fn each_within(state: &State, heard: &Heard, from: u64, bytes: usize) -> v1::Scr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leader::loads::Loads;
+    use crate::leader::loads::GpuLoads;
     use crate::leader::world::{World, machine};
 
     #[test]
     fn the_pages_together_are_the_whole_text() {
         let mut world = World::new();
         (1..=5).for_each(|seed| _ = world.register(machine(&format!("n{seed}"), seed, 2)));
-        let heard = Loads::default().heard(&Default::default());
-        let whole = each(&world.state, &heard, 0);
+        let heard = GpuLoads::default().snapshot(&Default::default());
+        let whole = per_gpu_metrics(&world.state, &heard, 0);
         assert_eq!((whole.text.matches("\nares_gpu_held{").count(), whole.next_page), (10, 0));
         let pages = std::iter::successors(Some(each_within(&world.state, &heard, 0, 300)), |page| {
             (page.next_page != 0).then(|| each_within(&world.state, &heard, page.next_page, 300))

@@ -20,25 +20,25 @@ use crate::leader::LeaderContext;
 use crate::runtime::blocking;
 use page::{Kind, Page};
 
-/// The cluster's figures are reused for this time, and for `REST` times as long as they took.
-const FRESH: Duration = Duration::from_secs(1);
-const REST: u32 = 20;
+/// The cluster's figures are reused for this time, and for `CACHE_TTL_FACTOR` times as long as they took.
+const MIN_CACHE_TTL: Duration = Duration::from_secs(1);
+const CACHE_TTL_FACTOR: u32 = 20;
 /// Open leases count up to the last entry, or up to so long ago: the next leader's clock may be behind this one's.
-const HELD_BEHIND_MS: u64 = 10_000;
+const OPEN_LEASE_LAG_MS: u64 = 10_000;
 
 /// What this process counts, and the last figures of the cluster. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Figures(Arc<Kept>);
+pub(super) struct MetricsState(Arc<MetricsInner>);
 
 #[derive(Default)]
-struct Kept {
+struct MetricsInner {
     submissions: AtomicU64,
     /// Locked while they are made: other readers wait for them.
-    of_cluster: Mutex<Option<Made>>,
-    reasons: reasons::Reasons,
+    of_cluster: Mutex<Option<CachedMetrics>>,
+    reasons: reasons::ReasonCache,
 }
 
-struct Made {
+struct CachedMetrics {
     text: String,
     /// Another leader may have told higher counts since an earlier term.
     term: u64,
@@ -46,7 +46,7 @@ struct Made {
     took: Duration,
 }
 
-impl Figures {
+impl MetricsState {
     pub(super) fn count_submission(&self) {
         self.0.submissions.fetch_add(1, Ordering::Relaxed);
     }
@@ -74,7 +74,7 @@ impl Api {
         use Kind::{Counter, Gauge};
         let metrics = self.replica.metrics();
         let version = [([env!("CARGO_PKG_VERSION").to_owned()], 1.0)];
-        page.by(Gauge, "ares_build_info", "The version of the program.", ["version"], version);
+        page.labeled(Gauge, "ares_build_info", "The version of the program.", ["version"], version);
         let submitted = self.figures.0.submissions.load(Ordering::Relaxed);
         for (kind, name, help, value) in [
             (Gauge, "ares_raft_is_leader", "1 on the leader.", u64::from(self.replica.is_leader())),
@@ -114,35 +114,35 @@ impl Api {
                 self.replica.proposer().refused_behind(),
             ),
         ] {
-            page.one(kind, name, help, value as f64);
+            page.scalar(kind, name, help, value as f64);
         }
-        page.times("ares_plan_seconds", "Cycles of the planner while this replica led.", &self.board.plans);
+        page.duration_histogram("ares_plan_seconds", "Cycles of the planner while this replica led.", &self.board.plans);
     }
 
     async fn figures_of_cluster(&self, context: &LeaderContext) -> Result<String, Status> {
         let mut made = self.figures.0.of_cluster.lock().await;
         let term = context.leadership.term;
-        let is_fresh = |made: &&Made| made.term == term && made.at.elapsed() <= FRESH.max(made.took * REST);
+        let is_fresh = |made: &&CachedMetrics| made.term == term && made.at.elapsed() <= MIN_CACHE_TTL.max(made.took * CACHE_TTL_FACTOR);
         if let Some(made) = made.as_ref().filter(is_fresh) {
             return Ok(made.text.clone());
         }
-        let written_ms = self.replica.look(|state| state.meta.real_ms());
+        let written_ms = self.replica.with_state(|state| state.meta.real_ms());
         let state = self.state_now();
-        let held_until_ms = written_ms.max(state.meta.real_ms().saturating_sub(HELD_BEHIND_MS));
-        let unheard = context.unheard(&state);
-        let heard = context.loads.heard(&unheard);
+        let held_until_ms = written_ms.max(state.meta.real_ms().saturating_sub(OPEN_LEASE_LAG_MS));
+        let unheard = context.silent_nodes(&state);
+        let heard = context.loads.snapshot(&unheard);
         let mut page = Page::default();
         self.tell_of_others(&mut page);
         let began = Instant::now();
         // Off the threads that serve calls: there may be a hundred thousand jobs.
         let told = tokio::task::spawn_blocking(move || {
-            cluster::tell(&mut page, &state, &unheard);
-            accounts::tell(&mut page, &state, held_until_ms);
-            gpus::tell(&mut page, &state, &heard);
+            cluster::write_metrics(&mut page, &state, &unheard);
+            accounts::write_metrics(&mut page, &state, held_until_ms);
+            gpus::write_metrics(&mut page, &state, &heard);
             page.text()
         });
         let text = told.await.map_err(|error| Status::internal(format!("the figures were not made: {error}")))?;
-        *made = Some(Made { text: text.clone(), term, at: Instant::now(), took: began.elapsed() });
+        *made = Some(CachedMetrics { text: text.clone(), term, at: Instant::now(), took: began.elapsed() });
         Ok(text)
     }
 
@@ -150,8 +150,8 @@ impl Api {
     async fn figures_of_gpus(&self, page: u64) -> Result<v1::ScrapeReply, Status> {
         let Some(context) = self.board.context() else { return Ok(v1::ScrapeReply::default()) };
         let state = self.replica.state();
-        let heard = context.loads.heard(&context.unheard(&state));
-        let told = blocking(move || gpus::each(&state, &heard, page)).await;
+        let heard = context.loads.snapshot(&context.silent_nodes(&state));
+        let told = blocking(move || gpus::per_gpu_metrics(&state, &heard, page)).await;
         told.map_err(|error| Status::internal(format!("the figures were not made: {error}")))
     }
 
@@ -160,13 +160,13 @@ impl Api {
         let (own, metrics) = (self.replica.id(), self.replica.metrics());
         let silent_ms = metrics.quorum_silent_ms.unwrap_or_default();
         let help = "Time since a majority of the replicas last answered the leader.";
-        page.one(Kind::Gauge, "ares_raft_quorum_silent_seconds", help, silent_ms as f64 / 1_000.0);
+        page.scalar(Kind::Gauge, "ares_raft_quorum_silent_seconds", help, silent_ms as f64 / 1_000.0);
         let others = metrics.members.into_iter().filter(|member| member.id != own);
         let lag = others.map(|member| {
             let lag = metrics.last_log_index.saturating_sub(member.matched_index);
             ([member.peer.api_addr], lag as f64)
         });
         let help = "Entries of the leader's log that another replica lacks.";
-        page.by(Kind::Gauge, "ares_raft_lag_entries", help, ["replica"], lag);
+        page.labeled(Kind::Gauge, "ares_raft_lag_entries", help, ["replica"], lag);
     }
 }

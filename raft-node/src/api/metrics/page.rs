@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use crate::leader::times::{BOUNDS, Times};
+use crate::leader::times::{BOUNDS, DurationHistogram};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Kind {
@@ -15,12 +15,12 @@ pub(super) enum Kind {
 pub(super) struct Page(String);
 
 impl Page {
-    pub(super) fn one(&mut self, kind: Kind, name: &str, help: &str, value: f64) {
-        self.by(kind, name, help, [], [([], value)]);
+    pub(super) fn scalar(&mut self, kind: Kind, name: &str, help: &str, value: f64) {
+        self.labeled(kind, name, help, [], [([], value)]);
     }
 
     /// One value for each set of labels.
-    pub(super) fn by<const LABELS: usize>(
+    pub(super) fn labeled<const LABELS: usize>(
         &mut self,
         kind: Kind,
         name: &str,
@@ -74,7 +74,7 @@ impl Page {
         self.0.len()
     }
 
-    pub(super) fn times(&mut self, name: &str, help: &str, times: &Times) {
+    pub(super) fn duration_histogram(&mut self, name: &str, help: &str, times: &DurationHistogram) {
         self.head(name, help, "histogram");
         let counts = times.counts();
         for (bound, count) in BOUNDS.iter().map(f64::to_string).chain(["+Inf".to_owned()]).zip(counts) {
@@ -111,9 +111,9 @@ mod tests {
     #[test]
     fn figures_are_lines_of_text() {
         let mut page = Page::default();
-        page.one(Kind::Gauge, "ares_leases", "Leases.", 7.0);
+        page.scalar(Kind::Gauge, "ares_leases", "Leases.", 7.0);
         let hostile = "a\"} 1\nares_leases 9\\";
-        page.by(
+        page.labeled(
             Kind::Counter,
             "ares_x_total",
             "X.",
@@ -128,9 +128,9 @@ mod tests {
 
     #[test]
     fn times_are_a_histogram() {
-        let (times, mut page) = (Times::default(), Page::default());
-        times.note(Duration::from_millis(30));
-        page.times("ares_plan_seconds", "Plans.", &times);
+        let (times, mut page) = (DurationHistogram::default(), Page::default());
+        times.observe(Duration::from_millis(30));
+        page.duration_histogram("ares_plan_seconds", "Plans.", &times);
         let text = page.text();
         for line in [
             "ares_plan_seconds_bucket{le=\"0.025\"} 0",

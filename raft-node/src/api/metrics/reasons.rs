@@ -6,41 +6,41 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::page::Page;
-use super::{FRESH, cluster};
+use super::{MIN_CACHE_TTL, cluster};
 use crate::api::Api;
 use crate::leader::LeaderContext;
 
 /// Age up to which the outlook is reused.
-const OUTLOOK: Duration = Duration::from_secs(10);
+const ESTIMATE_TTL: Duration = Duration::from_secs(10);
 /// Counts are reused for so many times as long as they took, up to that age.
-const REST: u32 = 50;
+const CACHE_TTL_FACTOR: u32 = 50;
 /// How long a scrape waits for new counts if it has earlier ones.
-const PATIENCE: Duration = Duration::from_millis(20);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(20);
 /// Age from which counts are not told: twice Prometheus' default time between two scrapes.
-const WORTHLESS: Duration = Duration::from_secs(120);
+const STALE_COUNTS_TTL: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
-pub(super) struct Reasons {
+pub(super) struct ReasonCache {
     /// Locked while they are counted.
     counting: Arc<tokio::sync::Mutex<()>>,
-    last: Mutex<Option<Counted>>,
+    last: Mutex<Option<CachedCounts>>,
 }
 
 #[derive(Clone)]
-struct Counted {
+struct CachedCounts {
     text: String,
     term: u64,
     at: Instant,
     took: Duration,
 }
 
-impl Reasons {
-    fn last(&self) -> MutexGuard<'_, Option<Counted>> {
+impl ReasonCache {
+    fn last(&self) -> MutexGuard<'_, Option<CachedCounts>> {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn of_term(&self, term: u64) -> Option<Counted> {
-        self.last().clone().filter(|last| last.term == term && last.at.elapsed() < WORTHLESS)
+    fn of_term(&self, term: u64) -> Option<CachedCounts> {
+        self.last().clone().filter(|last| last.term == term && last.at.elapsed() < STALE_COUNTS_TTL)
     }
 }
 
@@ -49,7 +49,7 @@ impl Api {
     pub(super) async fn reasons(&self, context: &LeaderContext) -> String {
         let (reasons, term) = (&self.figures.0.reasons, context.leadership.term);
         let last = reasons.of_term(term);
-        let is_due = last.as_ref().is_none_or(|last| last.at.elapsed() > (last.took * REST).clamp(FRESH, OUTLOOK));
+        let is_due = last.as_ref().is_none_or(|last| last.at.elapsed() > (last.took * CACHE_TTL_FACTOR).clamp(MIN_CACHE_TTL, ESTIMATE_TTL));
         if is_due && let Ok(counting) = reasons.counting.clone().try_lock_owned() {
             let api = self.clone();
             tokio::spawn(async move {
@@ -57,18 +57,18 @@ impl Api {
                 drop(counting);
             });
         }
-        let patience = if last.is_some() { PATIENCE } else { WORTHLESS };
+        let patience = if last.is_some() { REFRESH_TIMEOUT } else { STALE_COUNTS_TTL };
         let _ = tokio::time::timeout(patience, reasons.counting.lock()).await;
         reasons.of_term(term).map(|last| last.text).unwrap_or_default()
     }
 
     async fn count_reasons(&self, term: u64) {
         let state = self.state_now();
-        let Ok(outlook) = self.outlook(&state, OUTLOOK).await else { return };
+        let Ok(outlook) = self.outlook(&state, ESTIMATE_TTL).await else { return };
         let counted = tokio::task::spawn_blocking(move || {
             let (mut page, began) = (Page::default(), Instant::now());
             cluster::tell_reasons(&mut page, &state, &outlook);
-            Counted { text: page.text(), term, at: Instant::now(), took: began.elapsed() }
+            CachedCounts { text: page.text(), term, at: Instant::now(), took: began.elapsed() }
         });
         let counted = counted.await.ok();
         *self.figures.0.reasons.last() = counted;

@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use self::policy::{CALL_TIMEOUT_MS, Policy};
 use super::{LeaderContext, site_program};
 
-const INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]
 pub struct Fencing {
@@ -27,10 +27,10 @@ pub struct Fencing {
 pub(super) async fn run(context: Arc<LeaderContext>, fencing: Fencing) {
     let (mut policy, mut calls, mut was_suspended) = (Policy::default(), JoinSet::new(), false);
     loop {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         while calls.try_join_next().is_some() {}
         let state = context.replica.state();
-        let decision = policy.decide(&state, &context.keeper(), fencing.after_ms, context.now_ms());
+        let decision = policy.decide(&state, &context.lease_tracker(), fencing.after_ms, context.now_ms());
         for node in decision.fence {
             calls.spawn(fence(context.clone(), fencing.program.clone(), state.clone(), node));
         }
@@ -59,7 +59,7 @@ async fn fence(context: Arc<LeaderContext>, program: PathBuf, before: State, nod
     let mut command = tokio::process::Command::new(program);
     command.arg(name);
     let now = context.replica.state();
-    let result = if !context.unheard(&now).contains(&node) || now.node_epoch(name) != before.node_epoch(name) {
+    let result = if !context.silent_nodes(&now).contains(&node) || now.node_epoch(name) != before.node_epoch(name) {
         Err("the node responds again, so the program was not run".to_owned())
     } else if name.starts_with('-') {
         Err("the program would read the node's name as an option".to_owned())

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use statemachine::{NodeId, State};
 
-use crate::leader::keeper::{Keeper, UNHEARD_MS};
+use crate::leader::keeper::{LeaseTracker, HEARTBEAT_TIMEOUT_MS};
 
 /// A call takes at most this long, and a node's next call begins no sooner.
 pub const CALL_TIMEOUT_MS: u64 = 60_000;
@@ -32,9 +32,9 @@ pub struct Decision {
 
 impl Policy {
     /// Call this about once a second.
-    pub fn decide(&mut self, state: &State, keeper: &Keeper, after_ms: u64, now_ms: u64) -> Decision {
+    pub fn decide(&mut self, state: &State, keeper: &LeaseTracker, after_ms: u64, now_ms: u64) -> Decision {
         self.last_call_ms.retain(|_, at_ms| now_ms < *at_ms + WINDOW_MS);
-        let unheard = keeper.unheard(state, now_ms);
+        let unheard = keeper.silent_nodes(state, now_ms);
         let silence_ms = |node: &NodeId| keeper.heard_ms_ago(*node, now_ms);
         // An idle node holds up no job. After a restore, an agent may just not know the new address.
         let is_busy = |node: &NodeId| {
@@ -46,7 +46,7 @@ impl Policy {
         let failed = unheard.iter().filter(|node| is_busy(node) || is_recent(node)).count();
         let limit = (state.nodes.len() / LIMIT_DIVISOR).max(MIN_LIMIT);
         let is_isolated = failed > limit.min(state.nodes.len() - unheard.len());
-        if now_ms - std::mem::replace(&mut self.last_round_ms, now_ms) > UNHEARD_MS || is_isolated {
+        if now_ms - std::mem::replace(&mut self.last_round_ms, now_ms) > HEARTBEAT_TIMEOUT_MS || is_isolated {
             self.trusted_since_ms = now_ms;
         }
         let mut decision = Decision::default();
@@ -84,10 +84,10 @@ mod tests {
             let job = world.submit(one_gpu());
             assert!(n == 6 || world.place(job, &[node]).is_ok());
         }
-        let (mut keeper, mut policy, mut calls) = (Keeper::new(&world.state, 0), Policy::default(), Vec::new());
+        let (mut keeper, mut policy, mut calls) = (LeaseTracker::new(&world.state, 0), Policy::default(), Vec::new());
         for second in seconds {
             for node in (1..=6).filter(|node| !is_silent(second, *node)) {
-                keeper.hear(&world.state, NodeId(node), 1, second * 1_000);
+                keeper.record_heartbeat(&world.state, NodeId(node), 1, second * 1_000);
             }
             for node in policy.decide(&world.state, &keeper, 45_000, second * 1_000).fence {
                 calls.push((second, node.0));

@@ -1,13 +1,13 @@
 //! The text of a mail.
 
-use statemachine::mail::Due;
+use statemachine::mail::DueMail;
 use statemachine::record::{EndCause, Exit, TaskOutcome, TaskResult};
 use statemachine::text::{span, utc};
 use statemachine::view::ShownState;
 use statemachine::{JobId, State, TaskKey};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Letter {
+pub(super) struct MailMessage {
     pub job: JobId,
     pub to: String,
     pub subject: String,
@@ -15,10 +15,10 @@ pub(super) struct Letter {
     pub body: String,
 }
 
-impl Letter {
+impl MailMessage {
     /// `wall_ms`: when it happened.
-    pub(super) fn of(state: &State, due: &Due<'_>, wall_ms: i64) -> Self {
-        let Due { id, job, to, result } = *due;
+    pub(super) fn compose(state: &State, due: &DueMail<'_>, wall_ms: i64) -> Self {
+        let DueMail { id, job, to, result } = *due;
         let kind = if job.array().is_some() { "array" } else { "job" };
         let what = result.map_or("began".to_owned(), |result| format!("ended: {}", name(result.outcome)));
         let task = state

@@ -12,16 +12,16 @@ use std::time::Duration;
 use statemachine::{Revision, State};
 
 use super::LeaderContext;
-use letter::Letter;
+use letter::MailMessage;
 pub use program::Mailer;
 
 /// Time between two looks at the events.
-const EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `seen`: the revision at which the term began.
 pub(super) async fn run(context: Arc<LeaderContext>, mailer: Mailer, mut seen: Revision) {
     loop {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         let state = context.replica.state();
         // Entries of the next leader may be applied before this loop is ended.
         if state.meta.applied.term != context.leadership.term {
@@ -36,7 +36,7 @@ pub(super) async fn run(context: Arc<LeaderContext>, mailer: Mailer, mut seen: R
     }
 }
 
-fn letters(state: &State, seen: Revision) -> Vec<Letter> {
+fn letters(state: &State, seen: Revision) -> Vec<MailMessage> {
     let events = state.events_since(seen.max(state.events_floor())).into_iter().flatten();
-    events.filter_map(|event| Some(Letter::of(state, &state.mail_about(&event.what)?, event.wall_ms))).collect()
+    events.filter_map(|event| Some(MailMessage::compose(state, &state.mail_about(&event.what)?, event.wall_ms))).collect()
 }

@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use statemachine::mail::wrong_address;
+use statemachine::mail::address_error;
 use tokio::process::Command;
 use tokio::sync::Semaphore;
 
-use super::letter::Letter;
+use super::letter::MailMessage;
 use crate::leader::site_program;
 
 /// Programs that run at a time.
-const AT_ONCE: usize = 4;
+const MAX_CONCURRENT: usize = 4;
 /// Mails that are not sent yet.
-const WAITING: usize = 10_000;
+const MAX_QUEUED: usize = 10_000;
 /// Longest run of the program.
-const LIMIT_MS: u64 = 60_000;
+const PROGRAM_TIMEOUT_MS: u64 = 60_000;
 
 /// It outlives terms: what a leader has taken on, no other one sends.
 #[derive(Clone)]
@@ -37,21 +37,21 @@ impl Mailer {
         if program.is_absolute() && !program.is_file() {
             tracing::warn!(program = %program.display(), "this mail program is not there: mail is lost while this replica leads");
         }
-        Self::with_limit(program, Duration::from_millis(LIMIT_MS))
+        Self::with_limit(program, Duration::from_millis(PROGRAM_TIMEOUT_MS))
     }
 
     fn with_limit(program: PathBuf, limit: Duration) -> Self {
-        let (running, waiting) = (Semaphore::new(AT_ONCE), Arc::new(Semaphore::new(WAITING)));
+        let (running, waiting) = (Semaphore::new(MAX_CONCURRENT), Arc::new(Semaphore::new(MAX_QUEUED)));
         Self(Arc::new(Inner { program, limit, running, waiting, is_full: AtomicBool::new(false) }))
     }
 
     /// Returns at once.
-    pub(super) fn send(&self, letter: Letter) {
+    pub(super) fn send(&self, letter: MailMessage) {
         let place = self.0.waiting.clone().try_acquire_owned().ok();
         let was_full = self.0.is_full.swap(place.is_none(), Ordering::Relaxed);
         let Some(place) = place else {
             if !was_full {
-                tracing::warn!(job = %letter.job, "{WAITING} mails wait for the mail program: further ones are dropped");
+                tracing::warn!(job = %letter.job, "{MAX_QUEUED} mails wait for the mail program: further ones are dropped");
             }
             return;
         };
@@ -66,8 +66,8 @@ impl Mailer {
 }
 
 impl Inner {
-    async fn deliver(&self, letter: &Letter) -> Result<(), String> {
-        if let Some(what) = wrong_address(&letter.to) {
+    async fn deliver(&self, letter: &MailMessage) -> Result<(), String> {
+        if let Some(what) = address_error(&letter.to) {
             return Err(format!("its address {what}"));
         }
         let mut command = Command::new(&self.program);
@@ -84,7 +84,7 @@ mod tests {
 
     /// With `-s`, sh runs its input.
     async fn by_shell(to: &str, body: &str, limit: Duration) -> Result<(), String> {
-        let letter = Letter { job: JobId(1), to: to.into(), subject: "Ares job".into(), body: body.into() };
+        let letter = MailMessage { job: JobId(1), to: to.into(), subject: "Ares job".into(), body: body.into() };
         Mailer::with_limit("/bin/sh".into(), limit).0.deliver(&letter).await
     }
 

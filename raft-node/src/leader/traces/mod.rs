@@ -22,17 +22,17 @@ use tonic::codegen::http::{Request, StatusCode, Uri};
 use super::LeaderContext;
 use super::duties::ACTOR;
 use crate::runtime::blocking;
-use spans::Ended;
+use spans::EndedJob;
 
 /// Time between two looks for jobs that ended; after failures it doubles, up to the second.
-const EVERY: Duration = Duration::from_secs(1);
-const AT_LEAST_EVERY: Duration = Duration::from_secs(30);
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_EXPORT_BACKOFF: Duration = Duration::from_secs(30);
 /// How long the collector has for a batch.
-const ANSWERS: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Jobs in one request.
-const BATCH: usize = 256;
+const MAX_BATCH_JOBS: usize = 256;
 /// Revisions without a job's end after which the state's mark is moved all the same, before their events are gone.
-const UNMARKED: u64 = 4_096;
+const MAX_UNMARKED_REVISIONS: u64 = 4_096;
 /// Where OTLP has a collector take traces.
 const PATH: &str = "/v1/traces";
 
@@ -59,7 +59,7 @@ type Http = Client<HttpConnector<Names>, String>;
 
 pub(super) async fn run(context: Arc<LeaderContext>) {
     let http: Http = Client::builder(TokioExecutor::new()).build(HttpConnector::new_with_resolver(Names));
-    let (mut pause, mut trouble) = (EVERY, None);
+    let (mut pause, mut trouble) = (EXPORT_INTERVAL, None);
     loop {
         tokio::time::sleep(pause).await;
         match send_due(&context, &http).await {
@@ -67,13 +67,13 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
                 if trouble.take().is_some() {
                     tracing::info!("the collector takes traces again");
                 }
-                pause = if has_more { Duration::ZERO } else { EVERY };
+                pause = if has_more { Duration::ZERO } else { EXPORT_INTERVAL };
             }
             Err(error) => {
                 if trouble.as_ref() != Some(&error) {
                     tracing::warn!(%error, "traces wait for their collector");
                 }
-                (pause, trouble) = ((pause * 2).clamp(EVERY, AT_LEAST_EVERY), Some(error));
+                (pause, trouble) = ((pause * 2).clamp(EXPORT_INTERVAL, MAX_EXPORT_BACKOFF), Some(error));
             }
         }
     }
@@ -81,19 +81,19 @@ pub(super) async fn run(context: Arc<LeaderContext>) {
 
 /// Sends one batch. Returns whether more are due.
 async fn send_due(context: &LeaderContext, http: &Http) -> Result<bool, String> {
-    let url = context.replica.look(|state| state.meta.settings.planning.trace_collector.clone());
+    let url = context.replica.with_state(|state| state.meta.settings.planning.trace_collector.clone());
     if url.is_empty() {
         return Ok(false);
     }
     let state = context.replica.state();
     let (marked, floor) = (state.meta.traced_rev, state.events_floor());
     let (jobs, rev) = due(&state);
-    if jobs.is_empty() && rev.0.saturating_sub(marked.0) < UNMARKED {
+    if jobs.is_empty() && rev.0.saturating_sub(marked.0) < MAX_UNMARKED_REVISIONS {
         return Ok(false);
     }
     let has_more = rev < state.meta.rev;
     let (replica, state) = (context.replica.clone(), Arc::new(state));
-    for some in jobs.chunks(BATCH) {
+    for some in jobs.chunks(MAX_BATCH_JOBS) {
         let (replica, state, some) = (replica.clone(), state.clone(), some.to_vec());
         let text = blocking(move || document(&state, replica.image().as_deref(), &some)).await;
         post(http, &url, text.map_err(|error| error.to_string())?).await?;
@@ -110,7 +110,7 @@ async fn send_due(context: &LeaderContext, http: &Http) -> Result<bool, String> 
 fn due(state: &State) -> (Vec<JobId>, Revision) {
     let (mut jobs, mut last) = (Vec::new(), state.meta.traced_rev.max(state.events_floor()));
     for event in state.events_since(last).into_iter().flatten() {
-        if event.rev != last && jobs.len() >= BATCH {
+        if event.rev != last && jobs.len() >= MAX_BATCH_JOBS {
             return (jobs, last);
         }
         last = event.rev;
@@ -135,19 +135,19 @@ fn document(state: &State, image: Option<&StateImage>, jobs: &[JobId]) -> String
 fn spans_of(state: &State, image: Option<&StateImage>, id: JobId) -> Result<Vec<Value>, StorageError> {
     if let Some((job, body)) = state.jobs.get(&id).zip(state.body(id)) {
         let task = state.tasks.get(&TaskKey::only(id)).map(|task| &task.value);
-        return Ok(spans::of(state, &Ended { id, job: &job.value, body, task }));
+        return Ok(spans::job_spans(state, &EndedJob { id, job: &job.value, body, task }));
     }
     let Some(image) = image else { return Ok(Vec::new()) };
     let Some(row) = image.history(state, id)? else { return Ok(Vec::new()) };
     let (body, task) = (&image.body_of(state, &row)?, row.task.as_ref().map(|task| &task.value));
-    Ok(spans::of(state, &Ended { id, job: &row.job.value, body, task }))
+    Ok(spans::job_spans(state, &EndedJob { id, job: &row.job.value, body, task }))
 }
 
 /// `Ok` also if the collector will never take this batch: it must not hold up the later ones.
 async fn post(http: &Http, url: &str, text: String) -> Result<(), String> {
     let request = Request::post(url).header(CONTENT_TYPE, "application/json").body(text);
-    let answer = tokio::time::timeout(ANSWERS, http.request(request.map_err(|error| format!("{url}: {error}"))?)).await;
-    let answer = answer.map_err(|_| format!("{url} did not answer within {} s", ANSWERS.as_secs()))?;
+    let answer = tokio::time::timeout(EXPORT_TIMEOUT, http.request(request.map_err(|error| format!("{url}: {error}"))?)).await;
+    let answer = answer.map_err(|_| format!("{url} did not answer within {} s", EXPORT_TIMEOUT.as_secs()))?;
     let answer = answer.map_err(|error| {
         let cause = std::iter::successors(Some::<&dyn Error>(&error), |error| (*error).source()).last();
         format!("{url}: {}", cause.map(ToString::to_string).unwrap_or_default())
@@ -190,8 +190,8 @@ mod tests {
         };
         end(&mut world);
         world.run(Command::SetPolicy(SetPolicy { trace_collector: url_of("c:4318").ok(), ..SetPolicy::default() }));
-        let ended: Vec<JobId> = (0..BATCH + 2).map(|_| end(&mut world)).collect();
-        for wanted in [&ended[..BATCH], &ended[BATCH..], &[]] {
+        let ended: Vec<JobId> = (0..MAX_BATCH_JOBS + 2).map(|_| end(&mut world)).collect();
+        for wanted in [&ended[..MAX_BATCH_JOBS], &ended[MAX_BATCH_JOBS..], &[]] {
             let (jobs, rev) = due(&world.state);
             assert_eq!(jobs, wanted);
             world.run(Command::Traced { rev });

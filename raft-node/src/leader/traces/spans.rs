@@ -15,10 +15,10 @@ const INTERNAL: u8 = 1;
 const UNSET: u8 = 0;
 const ERROR: u8 = 2;
 /// Machines that an attempt names.
-const NODES: usize = 16;
+const MAX_LISTED_NODES: usize = 16;
 
 /// The records of a job.
-pub(super) struct Ended<'a> {
+pub(super) struct EndedJob<'a> {
     pub id: JobId,
     pub job: &'a Job,
     pub body: &'a Body,
@@ -87,8 +87,8 @@ impl Trace {
     }
 }
 
-pub(super) fn of(state: &State, ended: &Ended<'_>) -> Vec<Value> {
-    let Ended { id, job, body, task } = *ended;
+pub(super) fn job_spans(state: &State, ended: &EndedJob<'_>) -> Vec<Value> {
+    let EndedJob { id, job, body, task } = *ended;
     let Some(end) = job.ended.as_deref() else { return Vec::new() };
     let parent = body.env.get(PARENT).and_then(|text| Parent::read(text));
     let seed = format!("{} {id}", cluster(state));
@@ -139,7 +139,7 @@ fn of_job(state: &State, id: JobId, job: &Job, outcome: &str) -> Vec<Value> {
 }
 
 fn of_attempt(state: &State, row: &AttemptRow) -> Vec<Value> {
-    let nodes: Vec<&str> = row.nodes.iter().take(NODES).map(|node| state.node_name(*node)).collect();
+    let nodes: Vec<&str> = row.nodes.iter().take(MAX_LISTED_NODES).map(|node| state.node_name(*node)).collect();
     let mut attributes = vec![
         number("ares.attempt.number", row.attempt),
         text("ares.attempt.verdict", row.verdict.name()),

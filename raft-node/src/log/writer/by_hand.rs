@@ -7,9 +7,9 @@ use crate::log::LogError;
 use crate::log::segment::SegmentFile;
 use crate::log::shared::Request;
 
-pub(crate) struct ByHand(Writer);
+pub(crate) struct SimulatedWriter(Writer);
 
-impl ByHand {
+impl SimulatedWriter {
     pub(in crate::log) fn new(writer: Writer) -> Self {
         Self(writer)
     }

@@ -10,7 +10,7 @@ use crate::log::LogError;
 use crate::log::deleted::{check_place, has_no_name};
 use crate::log::space::is_full;
 use crate::log::vote::VoteFiles;
-use crate::log::witness::Witness;
+use crate::log::witness::DurableOffsetFile;
 
 impl Writer {
     /// From time to time: looks whether the log's files are still there.
@@ -59,7 +59,7 @@ impl Writer {
             names.push(self.dir.path.join("vote"));
         }
         if self.witness.is_gone(&self.dir) {
-            self.witness = Witness::open(&self.dir);
+            self.witness = DurableOffsetFile::open(&self.dir);
             self.note_durable();
         }
         if !names.is_empty() {

@@ -13,11 +13,11 @@ use crate::raft::network::Network;
 use crate::raft::pool::Pool;
 use crate::raft::types::{LogId, Peer, StoredMembership, Vote};
 
-const ANSWER: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Peers = BTreeMap<u64, Peer>;
 
-struct Answer {
+struct PeerResponse {
     at: Peer,
     last: Option<LogId>,
     vote: Vote,
@@ -28,7 +28,7 @@ pub struct Inquiry {
     raft: Raft,
     pool: Pool,
     network: Network,
-    answers: BTreeMap<u64, Answer>,
+    answers: BTreeMap<u64, PeerResponse>,
     /// The newest membership that an answer named. Members that joined since the copy was made may be the only ones that
     /// have what this replica acknowledged.
     told: Arc<StoredMembership>,
@@ -67,13 +67,13 @@ impl Inquiry {
         let vote = self.raft.metrics().borrow_watched().vote;
         let ask = VoteRequest::new(vote, self.own_last());
         let mut link = self.network.new_client(id, &at).await;
-        let Ok(answer) = link.pre_vote(ask, RPCOption::new(ANSWER)).await else { return false };
+        let Ok(answer) = link.pre_vote(ask, RPCOption::new(RESPONSE_TIMEOUT)).await else { return false };
         // Asked second, so that it is as new as the last entry.
         let Ok(membership) = self.pool.membership(id, &at).await else { return false };
         if let Some(newer) = membership.filter(|membership| membership.log_id() > self.told.log_id()) {
             self.told = Arc::new(newer);
         }
-        self.answers.insert(id, Answer { at, last: answer.last_log_id, vote: answer.vote });
+        self.answers.insert(id, PeerResponse { at, last: answer.last_log_id, vote: answer.vote });
         true
     }
 

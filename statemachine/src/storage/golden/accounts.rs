@@ -4,7 +4,7 @@ use super::*;
 
 pub(super) fn records(golden: &mut Golden) {
     let spent =
-        Spent { held_ms: 1 << 40, measured_ms: 70_000, busy_ms: 300, lost_ms: 4, core_ms: 5, ended: [1, 2, 3, 4, 300] };
+        ResourceTime { held_ms: 1 << 40, measured_ms: 70_000, busy_ms: 300, lost_ms: 4, core_ms: 5, ended: [1, 2, 3, 4, 300] };
     golden.record("spent", &spent);
     let counts: WaitCounts = std::array::from_fn(|place| 100 * place as u64);
     let waits = Waits { started: counts, started_ms: 70_000, given_up: counts.map(|count| count + 1) };
@@ -12,7 +12,7 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("waits.bounds", &WAIT_BOUNDS_MS);
     let (attempts, gpus) = ([(VerdictKind::Lost, 300)].into(), [("h100".into(), spent)].into());
     golden.record("totals", &Totals { submitted: 300, ended: [1, 2, 3, 4, 5], attempts, waits, gpus });
-    let policy = Policy { promise: Promise { within_ms: 900_000, share_ppm: 950_000 }, ..Policy::default() };
+    let policy = Policy { promise: WaitObjective { within_ms: 900_000, share_ppm: 950_000 }, ..Policy::default() };
     golden.record("tenant.promise", &Tenant { policy, ..Tenant::default() });
     let mut released = job();
     released.rare.get_or_insert_default().eligible_wall_ms = 1_800_000_000_000;
@@ -39,7 +39,7 @@ pub(super) fn keys(golden: &mut Golden) {
     }
 }
 
-pub(super) fn told() -> Vec<Cmd> {
+pub(super) fn sample_commands() -> Vec<Cmd> {
     let (start_within_ms, start_share_ppm) = (Some(900_000), Some(990_000));
     let promised = SetTenant { name: "a".into(), start_within_ms, start_share_ppm, ..SetTenant::default() };
     let traced = SetPolicy { trace_collector: Some("http://collector:4318/v1/traces".into()), ..SetPolicy::default() };

@@ -3,7 +3,7 @@
 use super::*;
 use crate::federation::Federate;
 use crate::invitation::{Accept, Invite};
-use crate::keyspace::Span;
+use crate::keyspace::KeyRange;
 use crate::people::CreateToken;
 use crate::user_keys::{Compare, KeyOp, Operand, Relation, Txn};
 
@@ -67,7 +67,7 @@ pub(super) fn name(command: &Command) -> &'static str {
 /// The submission with all that can come with a job's command.
 pub(super) fn with_attached(mut body: Command) -> Option<Cmd> {
     let Command::SubmitJob(submit) = &mut body else { return None };
-    submit.body.attached = Some(Box::new(Attached {
+    submit.body.attached = Some(Box::new(Attachments {
         script: "#!/bin/sh\n".into(),
         items: "a\nb".into(),
         json_items: true,
@@ -77,7 +77,7 @@ pub(super) fn with_attached(mut body: Command) -> Option<Cmd> {
         known_as: "python3".into(),
         once: true,
         slurm: true,
-        ..Attached::default()
+        ..Attachments::default()
     }));
     Some(Cmd { request: None, actor: "ann".into(), body })
 }
@@ -85,7 +85,7 @@ pub(super) fn with_attached(mut body: Command) -> Option<Cmd> {
 pub(super) fn commands() -> Vec<Command> {
     let exits = |cause| RankExit { rank: 1, exit: EXIT, cause, ended_ms: 0 };
     let report = |what| ReportItem { token: Token(5), what, began_ms: 0, consumed: Consumption::default() };
-    let place = PlacePart {
+    let place = PlacementPart {
         node: NodeId(1),
         epoch: 2,
         gpu_order: vec![3, 0],
@@ -114,7 +114,7 @@ pub(super) fn commands() -> Vec<Command> {
         Command::Cancel { job: JobId(1) },
         Command::Plan(Plan {
             base_index: 9,
-            places: vec![Place { task: TaskKey::only(JobId(1)), attempt: 2, parts: vec![place.clone()] }],
+            places: vec![TaskPlacement { task: TaskKey::only(JobId(1)), attempt: 2, parts: vec![place.clone()] }],
         }),
         Command::RegisterNode(Box::new(RegisterNode {
             name: "n".into(),
@@ -150,7 +150,7 @@ pub(super) fn commands() -> Vec<Command> {
             has_join_token: false,
             enforced: Default::default(),
             devices: Devices::default(),
-            linked: Linked::default(),
+            linked: DeviceLinks::default(),
             began_ms: Default::default(),
         })),
         Command::GpuHealth(GpuHealthChange {
@@ -307,7 +307,7 @@ pub(super) fn partition() -> Partition {
 }
 
 fn txn() -> Txn {
-    let compare = |is, to| Compare { span: Span::one("/user/a"), is, to };
+    let compare = |is, to| Compare { span: KeyRange::one("/user/a"), is, to };
     Txn {
         compares: vec![
             compare(Relation::Equal, Operand::Version(1)),
@@ -317,12 +317,12 @@ fn txn() -> Txn {
             compare(Relation::Equal, Operand::Session(2)),
         ],
         then: vec![
-            KeyOp::Get(Span::below("/user/")),
+            KeyOp::Get(KeyRange::below("/user/")),
             KeyOp::Put { key: "/user/a".into(), value: Some("v".into()), session: Some(SessionId(300)) },
         ],
         otherwise: vec![
             KeyOp::Put { key: "/user/a".into(), value: None, session: None },
-            KeyOp::Delete(Span::one("/user/a")),
+            KeyOp::Delete(KeyRange::one("/user/a")),
         ],
     }
 }

@@ -7,7 +7,7 @@ fn some() -> Devices {
     [("fpga".to_owned(), 0b101), ("tpu".to_owned(), 1 << 63)].into_iter().collect()
 }
 
-fn linked() -> Linked {
+fn linked() -> DeviceLinks {
     [("fpga".to_owned(), 0b101)].into_iter().collect()
 }
 
@@ -27,7 +27,7 @@ pub(super) fn records(golden: &mut Golden) {
     free.devices_free = some();
     free.orphans[0].devices = some();
     golden.record("alloc.devices", &free);
-    let part = PlacePart {
+    let part = PlacementPart {
         node: NodeId(1),
         epoch: 2,
         gpu_order: Vec::new(),
@@ -44,7 +44,7 @@ pub(super) fn records(golden: &mut Golden) {
 }
 
 /// A plan and a registration.
-pub(super) fn told() -> Vec<Cmd> {
+pub(super) fn sample_commands() -> Vec<Cmd> {
     let with_devices = commands().into_iter().filter_map(|mut body| {
         match &mut body {
             Command::Plan(plan) => plan.places[0].parts[0].devices = some(),
@@ -60,8 +60,8 @@ pub(super) fn told() -> Vec<Cmd> {
 }
 
 /// A registration with linked devices.
-pub(super) fn told_linked() -> Vec<Cmd> {
-    let with_links = told().into_iter().filter_map(|mut cmd| {
+pub(super) fn linked_registration() -> Vec<Cmd> {
+    let with_links = sample_commands().into_iter().filter_map(|mut cmd| {
         let Command::RegisterNode(register) = &mut cmd.body else { return None };
         register.linked = linked();
         Some(cmd)

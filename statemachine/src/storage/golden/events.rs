@@ -1,7 +1,7 @@
 //! A sample of each change that events tell of.
 
 use super::*;
-use crate::event::{Change, Event, QueuePlace};
+use crate::event::{Change, Event, QueuePosition};
 use crate::view::{LeaseView, PartView, ShownState, TaskView};
 
 /// Names the samples of a change. A new change needs an arm here, and a sample below.
@@ -28,7 +28,7 @@ fn change_name(change: &Change) -> &'static str {
 
 fn changes() -> Vec<Change> {
     let task = TaskKey { job: JobId(300), index: 1 };
-    let place = QueuePlace { tenant: TenantId(1), priority: -1, seq: 2, task };
+    let place = QueuePosition { tenant: TenantId(1), priority: -1, seq: 2, task };
     let view = |state| TaskView {
         state,
         attempt: 1,

@@ -5,7 +5,7 @@ use crate::federation::Federate;
 use crate::loans::{Holdings, Intake, Lend, Offer, Statement};
 
 fn partner() -> Partner {
-    let place = Whereabouts { addresses: vec!["b1:7401".into(), "b2:7401".into()], ca: "c0".repeat(16) };
+    let place = PartnerEndpoints { addresses: vec!["b1:7401".into(), "b2:7401".into()], ca: "c0".repeat(16) };
     let hosting = Some(Hosting { account: "guest".into(), tenant: "guests".into() });
     let (life, refused, partners) = (Token(1 << 40), Token(300), vec!["tokyo".into()]);
     let new = Partner::new([2; 16], PairKey([3; 16]), vec!["berlin:7401".into()], place);
@@ -28,7 +28,7 @@ pub(super) fn records(golden: &mut Golden) {
     golden.record("meta.federation", &Meta { level: 2, federation, ..meta() });
 
     let mut lent = Job { holds: Holds { away: true, elsewhere: true, partners: true, ..Holds::default() }, ..job() };
-    lent.spec.terms.get_or_insert_default().abroad = Some(Box::new(Abroad {
+    lent.spec.terms.get_or_insert_default().abroad = Some(Box::new(FederationPolicy {
         clusters: ["berlin".into()].into(),
         region: "eu".into(),
         max_price: Some(210),
@@ -45,7 +45,7 @@ pub(super) fn records(golden: &mut Golden) {
         waits_since_ms: 400,
         attempts_before: 2,
         is_recalled: true,
-        seen: Some(Stamp { stage: Stage::Starting, ..news().stamp }),
+        seen: Some(GuestVersion { stage: Stage::Starting, ..news().stamp }),
         guest: JobId(7),
         live: news().tried.pop(),
         retries: 1,
@@ -57,7 +57,7 @@ pub(super) fn records(golden: &mut Golden) {
     let mut guest = job();
     guest.rare.get_or_insert_default().origin = Some(Box::new(origin()));
     golden.record("job.guest", &versioned(guest));
-    let stay = Stay { cluster: "berlin".into(), guest: JobId(7), lease: Token(9), machines: vec!["b1".into()] };
+    let stay = GuestLocation { cluster: "berlin".into(), guest: JobId(7), lease: Token(9), machines: vec!["b1".into()] };
     golden.record("attempt.stay", &AttemptRow { stay: Some(Box::new(stay)), ..attempt(VerdictKind::Failed) });
     let (home_job, job, why, last) = (JobId(300), JobId(7), "why".into(), Some(news()));
     golden.record("guest", &Guest { home_job, job, wish: Wish::Requeue, why, last, at_ms: 70_000 });
@@ -78,8 +78,8 @@ fn origin() -> Origin {
     }
 }
 
-fn news() -> News {
-    let tried = Tried {
+fn news() -> GuestStatus {
+    let tried = RemoteAttempt {
         attempt: 1,
         lease: Token(9),
         machines: vec![("b1".into(), vec![0, 7])],
@@ -92,11 +92,11 @@ fn news() -> News {
         consumed: Consumption { cpu_ms: 5, ..Consumption::default() },
     };
     let (outcome, cause) = (Some(TaskOutcome::Failed), Some(EndCause::OutOfMemory));
-    News {
+    GuestStatus {
         loan: Token(300),
         home_job: JobId(400),
         guest: JobId(7),
-        stamp: Stamp { attempts: 1, stage: Stage::Running, checkpoint_ms: 25 },
+        stamp: GuestVersion { attempts: 1, stage: Stage::Running, checkpoint_ms: 25 },
         tried: vec![tried],
         retries: 1,
         gpu_ms: 500,
@@ -109,7 +109,7 @@ fn news() -> News {
 pub(super) fn loans() -> Vec<Cmd> {
     let name = || "berlin".to_owned();
     let holdings = Some(Holdings { guests: vec![(Token(300), JobId(400))], has_more: true, partners: vec![name()] });
-    let news = vec![news(), News::default()];
+    let news = vec![news(), GuestStatus::default()];
     let statement = Statement { life: Token(1), to_life: Token(2), now_ms: 300, news, holdings };
     let (tenant, queue, gpu_types, priority_class) = Default::default();
     let submit = SubmitJob { tenant, queue, gpu_types, spec: spec(), body: body(), hold: false, priority_class };
@@ -137,7 +137,7 @@ pub(super) fn loans() -> Vec<Cmd> {
 }
 
 /// One of each change.
-pub(super) fn told() -> Vec<Cmd> {
+pub(super) fn sample_commands() -> Vec<Cmd> {
     let changes = [
         Federate::Set { name: Some("munich".into()), region: None },
         Federate::Invite { secret: [4; 32] },

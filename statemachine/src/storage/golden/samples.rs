@@ -5,7 +5,7 @@ use crate::id::*;
 use crate::record::*;
 use crate::selector::Selector;
 use crate::settings::Settings;
-use crate::spec::{After, AfterKind, Container, Mount, Retry, Shape, Terms};
+use crate::spec::{After, AfterKind, Container, Mount, Retry, Shape, JobOptions};
 
 pub(super) fn versioned<T>(value: T) -> Versioned<T> {
     Versioned { create_rev: Revision(300), mod_rev: Revision(70_000), version: 2, value }
@@ -43,9 +43,9 @@ pub(super) fn spec() -> JobSpec {
     }
 }
 
-fn terms() -> Terms {
+fn terms() -> JobOptions {
     let kinds = [AfterKind::Ok, AfterKind::Any, AfterKind::NotOk, AfterKind::Corr];
-    Terms {
+    JobOptions {
         begin_wall_ms: 1_800_000_000_000,
         deadline_wall_ms: -2,
         after: kinds.map(|kind| After { kind, job: JobId(300) }).into(),
@@ -54,7 +54,7 @@ fn terms() -> Terms {
         reservation: "spring".into(),
         array: Some(Array { ranges: vec![(0, 9), (300, 300)], throttle: 3 }),
         doublings: 2,
-        ..Terms::default()
+        ..JobOptions::default()
     }
 }
 
@@ -71,7 +71,7 @@ pub(super) fn container() -> Container {
 
 pub(super) fn progress() -> Progress {
     let rest = Some((TaskOutcome::Skipped, Some(EndCause::Parent(JobId(2)))));
-    let paced = Some(Paced { parents: 8, freed: 301, due: true });
+    let paced = Some(DependencyProgress { parents: 8, freed: 301, due: true });
     Progress {
         begun: 300,
         open: 1,
@@ -84,8 +84,8 @@ pub(super) fn progress() -> Progress {
     }
 }
 
-pub(super) fn rare(role: ArrayRole) -> Box<Rare> {
-    Rare { stop: Some(Stop { by: UserId(9), rev: Revision(8) }), role: Some(role), ..Rare::default() }.into()
+pub(super) fn rare(role: ArrayRole) -> Box<JobExtras> {
+    JobExtras { stop: Some(Stop { by: UserId(9), rev: Revision(8) }), role: Some(role), ..JobExtras::default() }.into()
 }
 
 pub(super) fn job() -> Job {
@@ -153,7 +153,7 @@ pub(super) fn task(phase: Phase) -> Task {
     Task {
         phase,
         attempt: 4,
-        used: Used { retries: 1, lost: 2, launch: 3, gpu_fault: 4, preempted: 5, timeout: 6, refused: 0 },
+        used: AttemptCounts { retries: 1, lost: 2, launch: 3, gpu_fault: 4, preempted: 5, timeout: 6, refused: 0 },
         excused_in_row: 7,
         avoid: [NodeId(3)].into(),
         attempts: VERDICTS.map(attempt).into(),
@@ -161,7 +161,7 @@ pub(super) fn task(phase: Phase) -> Task {
         fence: Some(versioned(Token(77))),
         displaced: 8,
         checkpoint: Some(Checkpoint { path: "/c".into(), attempt: 2, clock_ms: 3, step: 300 }.into()),
-        had: Had { gpu_ms: 300, run_ms: 301, turn: true, given: 9 },
+        had: TimeSliceUsage { gpu_ms: 300, run_ms: 301, turn: true, given: 9 },
     }
 }
 
@@ -239,7 +239,7 @@ pub(super) fn lease(phase: LeasePhase) -> Lease {
         paused_ms: 0,
         told_start_ms: 0,
         consumed: Consumption::default(),
-        fetch: Fetch::default(),
+        fetch: ImagePull::default(),
     }
 }
 
@@ -277,7 +277,7 @@ pub(super) fn node(admin: NodeAdmin, kill: KillStrength) -> Node {
         withheld: Default::default(),
         probation: Default::default(),
         devices: Devices::default(),
-        linked: Linked::default(),
+        linked: DeviceLinks::default(),
     }
 }
 

@@ -1,8 +1,8 @@
 //! Samples of jobs that were changed or run again, and of an hour of history.
 
 use super::*;
-use crate::command::{NewGpus, NewNeeds};
-use crate::record::{Attached, Mail, MailType};
+use crate::command::{NewGpus, RequirementsUpdate};
+use crate::record::{Attachments, Mail, MailType};
 use crate::spec::{After, AfterKind};
 
 pub(super) fn records(golden: &mut Golden) {
@@ -23,7 +23,7 @@ pub(super) fn records(golden: &mut Golden) {
 }
 
 /// Another place in the queue.
-pub(super) fn told() -> Vec<Cmd> {
+pub(super) fn reorder() -> Vec<Cmd> {
     let order = NewOrder { priority: Some(-300), class: Some("urgent".into()), nice: Some(7) };
     let body = Command::UpdateJob(UpdateJob { job: JobId(1), order, ..UpdateJob::default() });
     vec![Cmd { request: None, actor: "ann".into(), body }]
@@ -37,7 +37,7 @@ pub(super) fn array_limit() -> Vec<Cmd> {
 
 /// Other needs of a job that waits.
 pub(super) fn needs() -> Vec<Cmd> {
-    let all = NewNeeds {
+    let all = RequirementsUpdate {
         gpus: Some(NewGpus::InAll { count: 300, doublings: 2 }),
         ranks_per_node: Some(3),
         gpu_types: Some(vec!["h100".into()]),
@@ -48,7 +48,7 @@ pub(super) fn needs() -> Vec<Cmd> {
         after: Some(vec![After { kind: AfterKind::Ok, job: JobId(300) }]),
     };
     let update = |needs| UpdateJob { job: JobId(1), needs: Some(Box::new(needs)), ..UpdateJob::default() };
-    let both = [all, NewNeeds { gpus: Some(NewGpus::OnEach(5)), ..NewNeeds::default() }];
+    let both = [all, RequirementsUpdate { gpus: Some(NewGpus::OnEach(5)), ..RequirementsUpdate::default() }];
     both.map(|needs| Cmd { request: None, actor: "ann".into(), body: Command::UpdateJob(update(needs)) }).into()
 }
 
@@ -56,6 +56,6 @@ pub(super) fn needs() -> Vec<Cmd> {
 pub(super) fn with_mail(mut body: Command) -> Option<Cmd> {
     let Command::SubmitJob(submit) = &mut body else { return None };
     let mail = Mail { types: MailType::ALL.into(), to: "ann@example.org".into() };
-    submit.body.attached = Some(Box::new(Attached { mail, ..Attached::default() }));
+    submit.body.attached = Some(Box::new(Attachments { mail, ..Attachments::default() }));
     Some(Cmd { request: None, actor: "ann".into(), body })
 }

@@ -6,23 +6,23 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::super::error::{At, StorageError};
+use super::super::error::{ErrorContext, StorageError};
 use super::manifest::{MANIFEST, Manifest, is_file_name, is_history};
-use super::{KnownHistory, Snapshot, SnapshotId};
+use super::{HistoryFiles, Snapshot, SnapshotId};
 
 /// Largest manifest in bytes: ten years of history, with an entry for each hour, need 10 MiB.
-const MANIFEST_LIMIT: usize = 16 << 20;
+const MAX_MANIFEST_BYTES: usize = 16 << 20;
 
 /// The files that must be sent for the snapshot with this MANIFEST. The others are taken from this machine's own
 /// snapshots.
 pub fn missing(snapshots: &Path, manifest: &[u8]) -> Result<Vec<String>, StorageError> {
     let path = snapshots.join(MANIFEST);
-    if manifest.len() > MANIFEST_LIMIT {
-        let what = format!("{} bytes, the limit is {MANIFEST_LIMIT}", manifest.len());
+    if manifest.len() > MAX_MANIFEST_BYTES {
+        let what = format!("{} bytes, the limit is {MAX_MANIFEST_BYTES}", manifest.len());
         return Err(StorageError::damaged(&path, "receive", what));
     }
     let manifest = Manifest::decode(manifest, &path)?;
-    let known = KnownHistory::read(snapshots)?;
+    let known = HistoryFiles::read(snapshots)?;
     let missing = manifest.files.iter().filter(|file| !known.has(file)).map(|file| file.name.clone());
     Ok(missing.chain([MANIFEST.into()]).collect())
 }
@@ -64,7 +64,7 @@ impl Incoming {
             file.sync_all().at(&self.dir.join(name), "sync")?;
         }
         let manifest = Manifest::read(&self.dir)?;
-        let known = KnownHistory::read(&self.snapshots)?;
+        let known = HistoryFiles::read(&self.snapshots)?;
         for file in &manifest.files {
             let path = self.dir.join(&file.name);
             let is_own = is_history(&file.name) && !path.exists();

@@ -8,12 +8,12 @@ use super::super::error::StorageError;
 use super::manifest::{FileEntry, is_history};
 use super::{Snapshot, list};
 
-pub struct KnownHistory {
+pub struct HistoryFiles {
     /// By file name, newest snapshot first: the snapshot's directory, and the file's entry in its manifest.
     files: BTreeMap<String, Vec<(PathBuf, FileEntry)>>,
 }
 
-impl KnownHistory {
+impl HistoryFiles {
     pub fn read(snapshots: &Path) -> Result<Self, StorageError> {
         let mut files: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for known in list(snapshots)?.into_iter().filter_map(|id| Snapshot::open(snapshots, id).ok()) {
@@ -25,13 +25,13 @@ impl KnownHistory {
     }
 
     pub fn has(&self, file: &FileEntry) -> bool {
-        self.of(&file.name).any(|(_, known)| known == file)
+        self.find(&file.name).any(|(_, known)| known == file)
     }
 
     /// Links a file of this name if there is one. Its content is verified when the snapshot is read, not here:
     /// otherwise every snapshot would read all history.
     pub fn link(&self, name: &str, into: &Path) -> Option<FileEntry> {
-        let linked = self.of(name).find(|(dir, known)| {
+        let linked = self.find(name).find(|(dir, known)| {
             let path = dir.join(name);
             fs::metadata(&path).is_ok_and(|found| found.len() == known.size)
                 && fs::hard_link(&path, into.join(name)).is_ok()
@@ -39,7 +39,7 @@ impl KnownHistory {
         linked.map(|(_, known)| known.clone())
     }
 
-    fn of(&self, name: &str) -> impl Iterator<Item = &(PathBuf, FileEntry)> {
+    fn find(&self, name: &str) -> impl Iterator<Item = &(PathBuf, FileEntry)> {
         self.files.get(name).into_iter().flatten()
     }
 }

@@ -8,8 +8,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::super::blocks::Written;
-use super::super::error::{At, StorageError};
+use super::super::blocks::FileDigest;
+use super::super::error::{ErrorContext, StorageError};
 use crate::record::LogPosition;
 use crate::state::State;
 
@@ -42,7 +42,7 @@ pub struct FileEntry {
 }
 
 impl Manifest {
-    pub(super) fn of(state: &State, digest: u128, files: Vec<FileEntry>) -> Self {
+    pub(super) fn from_state(state: &State, digest: u128, files: Vec<FileEntry>) -> Self {
         Self {
             format: FORMAT,
             position: state.meta.applied,
@@ -94,7 +94,7 @@ impl Manifest {
 }
 
 impl FileEntry {
-    pub(super) fn new(name: &str, written: Written) -> Self {
+    pub(super) fn new(name: &str, written: FileDigest) -> Self {
         Self { name: name.into(), size: written.size, sha256: hex(&written.sha256) }
     }
 }

@@ -26,11 +26,11 @@ use planted::{Bug, planted};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use self::known::KnownHistory;
+use self::known::HistoryFiles;
 pub(crate) use self::manifest::hex;
 use super::blocks;
 use super::codec::{self, CodecError, StoredKey, Tag};
-use super::error::{At, Cause, StorageError};
+use super::error::{ErrorContext, Cause, StorageError};
 use super::history::{EachHistoryRow, HistoryKey};
 use super::rows;
 use super::store::sync_dir;
@@ -40,7 +40,7 @@ use crate::record::LogPosition;
 use crate::state::State;
 
 /// Snapshots kept; a newer one removes the oldest.
-pub const KEPT: usize = 2;
+pub const MAX_SNAPSHOTS: usize = 2;
 /// Prefix of directories that are not finished.
 const UNFINISHED: &str = ".unfinished-";
 
@@ -223,10 +223,10 @@ pub fn newest_valid(snapshots: &Path, at_least: u64) -> Result<Option<Snapshot>,
     Ok(None)
 }
 
-/// Removes all but the newest [`KEPT`] snapshots, except those that are being read: the replica that reads one also
-/// needs the log after it.
+/// Removes all but the newest [`MAX_SNAPSHOTS`] snapshots, except those that are being read: the replica that reads one
+/// also needs the log after it.
 pub fn prune(snapshots: &Path) -> Result<(), StorageError> {
-    let dirs = list(snapshots)?.into_iter().skip(KEPT).map(|id| snapshots.join(id.to_string()));
+    let dirs = list(snapshots)?.into_iter().skip(MAX_SNAPSHOTS).map(|id| snapshots.join(id.to_string()));
     dirs.filter(|dir| !is_held(dir)).try_for_each(|dir| remove(&dir))
 }
 
@@ -244,7 +244,7 @@ pub fn remove_damaged(snapshots: &Path) -> Result<(), StorageError> {
     for id in list(snapshots)? {
         match Snapshot::open(snapshots, id).and_then(|snapshot| snapshot.verify()) {
             Ok(()) => {}
-            Err(error) if error.is_of_the_system() => return Err(error),
+            Err(error) if error.is_system_error() => return Err(error),
             Err(error) => {
                 tracing::error!(%error, snapshot = %id, "a snapshot is damaged, and is removed");
                 remove(&snapshots.join(id.to_string()))?;
@@ -310,7 +310,7 @@ pub(super) fn copy(from: &Snapshot, snapshots: &Path) -> Result<Snapshot, Storag
 }
 
 fn verify_file(path: &Path, entry: &FileEntry) -> Result<(), StorageError> {
-    let found = blocks::weigh_file(path)?;
+    let found = blocks::digest_file(path)?;
     if found.size != entry.size {
         let what = format!("it has {} bytes, should have {}", found.size, entry.size);
         return Err(StorageError::damaged(path, "verify", what));

@@ -5,13 +5,13 @@ use std::path::Path;
 
 use super::super::blocks::BlockWriter;
 use super::super::codec::{self, StoredKey, Tag};
-use super::super::error::{At, Cause, StorageError};
+use super::super::error::{ErrorContext, Cause, StorageError};
 use super::super::events::EventKey;
 use super::super::history::HistoryKey;
 use super::super::image::StateImage;
 use super::super::rows;
 use super::manifest::{FileEntry, Manifest};
-use super::{KnownHistory, Snapshot, SnapshotId};
+use super::{HistoryFiles, Snapshot, SnapshotId};
 use crate::record::{Bucket, HistoryRow};
 use crate::state::State;
 
@@ -44,11 +44,11 @@ pub fn write(snapshots: &Path, mut state: State, image: &StateImage) -> Result<S
 fn write_files(snapshots: &Path, dir: &Path, state: &mut State, image: &StateImage) -> Result<(), StorageError> {
     let digest = state.digest();
     let mut files = vec![write_live(dir, state, image, digest)?, write_events(dir, state)?];
-    let known = KnownHistory::read(snapshots)?;
+    let known = HistoryFiles::read(snapshots)?;
     for (bucket, sums) in state.buckets.iter() {
         files.push(place_bucket(&known, dir, state, image, *bucket, sums)?);
     }
-    Manifest::of(state, digest, files).write(dir)
+    Manifest::from_state(state, digest, files).write(dir)
 }
 
 fn write_live(dir: &Path, state: &State, image: &StateImage, digest: u128) -> Result<FileEntry, StorageError> {
@@ -77,7 +77,7 @@ fn write_events(dir: &Path, state: &State) -> Result<FileEntry, StorageError> {
     for event in state.events.iter() {
         bytes.clear();
         codec::canonical(event, &mut bytes);
-        file.push(Tag::Event, &EventKey::of(event).bytes(), &bytes)?;
+        file.push(Tag::Event, &EventKey::from_event(event).bytes(), &bytes)?;
     }
     Ok(FileEntry::new("events", file.finish(0)?))
 }
@@ -85,7 +85,7 @@ fn write_events(dir: &Path, state: &State) -> Result<FileEntry, StorageError> {
 /// Creates a bucket's file: a link to an older snapshot's, or a new file from the image and the rows that the image
 /// lacks.
 fn place_bucket(
-    known: &KnownHistory,
+    known: &HistoryFiles,
     dir: &Path,
     state: &State,
     image: &StateImage,
@@ -137,6 +137,6 @@ impl BucketFile {
     fn push_row(&mut self, row: &HistoryRow) -> Result<(), StorageError> {
         let mut bytes = Vec::with_capacity(512);
         codec::canonical(row, &mut bytes);
-        self.push(HistoryKey::of(row), &bytes)
+        self.push(HistoryKey::from_row(row), &bytes)
     }
 }
